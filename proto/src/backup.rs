@@ -126,19 +126,50 @@ impl BackupDir {
         }
     }
 
-    /// The names of the backups, oldest first.
+    /// The names of the backups, oldest first by the time in their records. Files of other programs are left out.
+    ///
+    /// A record that cannot be read keeps the place that its name gives it, so that an older backup never passes for
+    /// the newest one unnoticed. If its name is no time, it comes first.
     pub fn names(&self) -> Result<Vec<String>, BackupError> {
+        let mut timed = Vec::new();
+        let mut successor_ms = u64::MAX;
+        for name in self.record_names()?.into_iter().rev() {
+            let mut time_ms = self.read(&name).ok().map(|record| time_of(&record));
+            if is_time(&name) {
+                successor_ms = *time_ms.get_or_insert(successor_ms);
+            }
+            timed.push((time_ms, name));
+        }
+        timed.sort();
+        Ok(timed.into_iter().map(|(_, name)| name).collect())
+    }
+
+    /// The names of the backups in alphabetical order.
+    fn record_names(&self) -> Result<BTreeSet<String>, BackupError> {
         let read = || fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
         let found = read().map_err(io_at("list", &self.dir))?.into_iter();
-        let mut names: Vec<String> =
-            found.filter_map(|name| Some(name.to_str()?.strip_suffix(SUFFIX)?.to_owned())).collect();
-        names.sort();
-        Ok(names)
+        let names = found.filter_map(|name| Some(name.to_str()?.strip_suffix(SUFFIX)?.to_owned()));
+        Ok(names.filter(|name| self.may_be_record(name)).collect())
+    }
+
+    fn may_be_record(&self, name: &str) -> bool {
+        let path = self.record_path(name);
+        if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
+            return false;
+        }
+        let mut beginning = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut beginning));
+        read.is_err() || !is_foreign(name, &beginning)
+    }
+
+    fn read(&self, name: &str) -> Result<BackupRecord, BackupError> {
+        let path = self.record_path(name);
+        decode(&path, &fs::read(&path).map_err(io_at("read", &path))?)
     }
 
     /// Reads a record: that of `name`, or else the newest one. Returns its name with it.
     pub fn load(&self, name: Option<&str>) -> Result<(String, BackupRecord), BackupError> {
-        let names = self.names()?;
+        let names = if name.is_some() { Vec::from_iter(self.record_names()?) } else { self.names()? };
         let wanted = name.map(|name| name.strip_suffix(SUFFIX).unwrap_or(name));
         let found = match wanted {
             Some(wanted) => names.iter().find(|name| *name == wanted),
@@ -149,9 +180,7 @@ impl BackupDir {
             name: wanted.unwrap_or_default().into(),
             there: if names.is_empty() { "none".into() } else { names.join(", ") },
         })?;
-        let path = self.record_path(found);
-        let bytes = fs::read(&path).map_err(io_at("read", &path))?;
-        Ok((found.clone(), decode(&path, &bytes)?))
+        Ok((found.clone(), self.read(found)?))
     }
 
     /// Writes the record of a backup whose files are all there.
@@ -176,8 +205,8 @@ impl BackupDir {
         let mut found = Vec::new();
         for entry in fs::read_dir(&files).map_err(io_at("list", &files))? {
             let entry = entry.map_err(io_at("list", &files))?;
-            let hash = entry.file_name().to_str().and_then(|name| hex::decode(name).ok()?.try_into().ok());
-            let Some(hash) = hash else { continue };
+            let hash = entry.file_name().to_str().and_then(hash_of_name);
+            let Some(hash) = hash.filter(|_| entry.path().is_file()) else { continue };
             found.push(FileSum { length: entry.metadata().map_err(io_at("read", &entry.path()))?.len(), hash });
         }
         Ok(found)
@@ -220,17 +249,19 @@ impl BackupDir {
     }
 
     /// Removes the files that no record lists, and what interrupted backups have left. The folder must be locked.
-    /// Returns the number of bytes.
+    /// Files with other names than a backup gives them stay. Returns the number of bytes.
     pub fn sweep(&self, _lock: &BackupLock) -> Result<u64, BackupError> {
         let mut listed = BTreeSet::new();
-        for name in self.names()? {
-            let (_, record) = self.load(Some(&name))?;
+        for name in self.record_names()? {
+            let record = self.read(&name)?;
             listed.extend(record.groups.iter().flat_map(|group| &group.files).map(|file| hex::encode(&file.hash)));
         }
         let (files, mut freed) = (self.dir.join(FILES), 0);
         for entry in fs::read_dir(&files).map_err(io_at("list", &files))? {
             let entry = entry.map_err(io_at("list", &files))?;
-            if entry.file_name().to_str().is_some_and(|name| !listed.contains(name)) {
+            let Ok(name) = entry.file_name().into_string() else { continue };
+            let is_own = hash_of_name(name.strip_suffix(PART).unwrap_or(&name)).is_some() && entry.path().is_file();
+            if is_own && !listed.contains(&name) {
                 freed += entry.metadata().map_or(0, |found| found.len());
                 fs::remove_file(entry.path()).map_err(io_at("remove", &entry.path()))?;
             }
@@ -248,6 +279,26 @@ impl BackupDir {
     fn record_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}{SUFFIX}"))
     }
+}
+
+/// The hash after which a file is named, if a backup can have given it that name.
+fn hash_of_name(name: &str) -> Option<[u8; HASH_BYTES]> {
+    hex::decode(name).ok().filter(|hash| hex::encode(hash) == name)?.try_into().ok()
+}
+
+/// True if a backup still has the name with which it was written.
+fn is_time(name: &str) -> bool {
+    name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00T00-00-00.000Z")
+}
+
+/// True if `NAME.backup` belongs to another program: neither its name nor its first bytes are those of a record.
+fn is_foreign(name: &str, beginning: &[u8]) -> bool {
+    !is_time(name) && !beginning.starts_with(MAGIC)
+}
+
+/// The time at which a backup began, in milliseconds since the Unix epoch.
+fn time_of(record: &BackupRecord) -> u64 {
+    record.source.as_ref().map_or(0, |source| source.time_ms)
 }
 
 /// The cluster of a record.

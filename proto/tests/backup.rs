@@ -41,6 +41,48 @@ fn backups_of_a_folder_share_their_files() {
 }
 
 #[test]
+fn files_of_other_programs_are_neither_backups_nor_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, lock) = BackupDir::create(dir.path()).unwrap();
+    backups.save("a", &record(vec![write(&backups, b"listed")])).unwrap();
+    let capitals = format!("files/{}", "AB".repeat(32));
+    let in_folder = format!("files/{}/layer", "cd".repeat(32));
+    let foreign = ["files/notes.txt", "files/film.part", &capitals, &in_folder, "database.backup", "old.backup/x"];
+    let foreign = foreign.map(|name| dir.path().join(name));
+    for path in &foreign {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "of the operator").unwrap();
+    }
+    write(&backups, b"123");
+    backups.begin(FileSum::of(b"interrupted")).unwrap().write(b"inte").unwrap();
+
+    assert_eq!(backups.sweep(&lock).unwrap(), 3 + 4);
+    assert!(foreign.iter().all(|path| path.exists()));
+    assert_eq!(backups.names().unwrap(), ["a"]);
+    assert_eq!(backups.stored().unwrap(), [FileSum::of(b"listed")]);
+}
+
+#[test]
+fn the_newest_backup_is_found_by_its_time_and_not_by_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, _lock) = BackupDir::create(dir.path()).unwrap();
+    let names = ["1970-01-01T00-00-00.000Z", "renamed", "1970-01-01T00-00-00.002Z"];
+    for (time_ms, name) in (0..).zip(names) {
+        let source = Some(BackupSource { time_ms, ..BackupSource::default() });
+        backups.save(name, &BackupRecord { source, groups: Vec::new() }).unwrap();
+    }
+    fs::write(dir.path().join("database.backup"), "of the operator").unwrap();
+    assert_eq!(backups.names().unwrap(), names);
+
+    let packed = Command::new("tar").args(["-c", "."]).current_dir(dir.path()).output().unwrap().stdout;
+    let read = Streamed::read(&packed[..], "a pipe", None).unwrap();
+    assert_eq!(read.choose(None, "a pipe").unwrap().0, names[2]);
+
+    fs::write(dir.path().join(format!("{}.backup", names[2])), "").unwrap();
+    assert!(matches!(backups.load(None), Err(BackupError::Damaged { .. })), "no older backup stands in for it");
+}
+
+#[test]
 fn every_wrong_bit_and_every_cut_is_noticed() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, _lock) = BackupDir::create(dir.path()).unwrap();

@@ -71,7 +71,7 @@ pub struct BackupCreateArgs {
 /// Rules for the backups of a folder: afterwards, those that no rule keeps are removed. Without a rule all stay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct KeepArgs {
-    /// Afterwards remove all but the newest N backups, and those that the options below keep
+    /// Afterwards remove all but the newest N backups, those that you have renamed, and those that the options below keep
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroUsize>,
     /// Keep the newest backup of each of the last N hours that have one, in UTC; remove what no such option keeps

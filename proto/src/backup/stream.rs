@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use tar::{Archive, Entry, Header};
 
-use super::{BackupDir, BackupError, FILES, NewFile, PIECE_BYTES, SUFFIX, decode, encode, files_of, io_at};
+use super::{
+    BackupDir, BackupError, FILES, NewFile, PIECE_BYTES, SUFFIX, decode, encode, files_of, io_at, is_foreign, time_of,
+};
 use crate::file_hash::{FileHasher, FileSum};
 use crate::v1::BackupRecord;
 
@@ -149,7 +151,7 @@ impl Streamed {
     pub fn choose(&self, name: Option<&str>, stream: &str) -> Result<(&str, &BackupRecord), BackupError> {
         let found = match name {
             Some(name) => self.records.get_key_value(name.strip_suffix(SUFFIX).unwrap_or(name)),
-            None => self.records.last_key_value(),
+            None => self.records.iter().max_by_key(|(_, record)| time_of(record)),
         };
         found.map(|(name, record)| (name.as_str(), record)).ok_or_else(|| BackupError::None {
             dir: stream.into(),
@@ -174,7 +176,9 @@ impl Streamed {
         if let Some(name) = file.strip_suffix(SUFFIX) {
             let mut bytes = Vec::new();
             entry.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
-            self.records.insert(name.into(), decode(&path.join(file), &bytes)?);
+            if !is_foreign(name, &bytes) {
+                self.records.insert(name.into(), decode(&path.join(file), &bytes)?);
+            }
             return Ok(());
         }
         let is_file = entry.header().entry_type().is_file() && place.parent().is_some_and(|dir| dir.ends_with(FILES));

@@ -56,7 +56,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         },
         Place::Folder(folder) => {
             out.either("backup", value, words)?;
-            if let Err(error) = tidy(folder.backups(), &folder.lock, args.keep) {
+            if let Err(error) = tidy(folder.backups(), &folder.lock, &name, args.keep) {
                 out.talk(format!("warning: the backup is whole, but older ones could not be tidied up: {error}"));
             }
             folder.lost().for_each(|what| {
@@ -68,11 +68,12 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
     Ok(())
 }
 
-/// Removes backups that no rule keeps, and files that none of the others needs.
-fn tidy(backups: &BackupDir, lock: &BackupLock, rules: KeepArgs) -> std::result::Result<(), BackupError> {
+/// Removes backups that no rule keeps, and files that none of the others needs. The backup `new` stays even
+/// if a wrong clock has given an earlier backup a later time.
+fn tidy(backups: &BackupDir, lock: &BackupLock, new: &str, rules: KeepArgs) -> std::result::Result<(), BackupError> {
     let names = backups.names()?;
     let kept = kept(&names, rules);
-    for name in names.iter().filter(|name| !kept.contains(name.as_str())) {
+    for name in names.iter().filter(|name| *name != new && !kept.contains(name.as_str())) {
         backups.remove(name, lock)?;
     }
     backups.sweep(lock).map(drop)

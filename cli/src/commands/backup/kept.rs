@@ -10,8 +10,8 @@ use crate::args::KeepArgs;
 /// The period of a backup, if its name is a time.
 type PeriodOf = fn(&str) -> Option<String>;
 
-/// The backups that a rule keeps; all, if there is none. The names are sorted, and are the backups' times in UTC.
-/// Other names were given by people: only `--keep` counts them.
+/// The backups that a rule keeps; all, if there is none. The names are the backups' times in UTC, oldest
+/// first. Backups that people have renamed always stay, and no rule counts them.
 pub fn kept(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
     let KeepArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly } = rules;
     let periods: [(Option<NonZeroUsize>, PeriodOf); 4] = [
@@ -28,10 +28,8 @@ pub fn kept(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
         return names.iter().map(String::as_str).collect();
     }
     let newest_first = || names.iter().rev().map(String::as_str);
-    let mut kept: BTreeSet<&str> = newest_first().take(keep.map_or(0, Into::into)).collect();
-    if has_periods {
-        kept.extend(newest_first().filter(|name| date(name).is_none()));
-    }
+    let mut kept: BTreeSet<&str> = newest_first().filter(|name| date(name).is_none()).collect();
+    kept.extend(newest_first().filter(|name| date(name).is_some()).take(keep.map_or(0, Into::into)));
     for (count, period) in periods {
         let mut seen = BTreeSet::new();
         let newest = newest_first().filter(|name| period(name).is_some_and(|period| seen.insert(period)));
@@ -73,12 +71,12 @@ mod tests {
     fn the_newest_of_each_period_stays() {
         let none = KeepArgs::default();
         assert_eq!(places(none), Vec::from_iter(0..9));
-        assert_eq!(places(KeepArgs { keep: NonZeroUsize::new(2), ..none }), [7, 8]);
+        assert_eq!(places(KeepArgs { keep: NonZeroUsize::new(2), ..none }), [6, 7, 8]);
         assert_eq!(places(KeepArgs { keep_hourly: NonZeroUsize::new(3), ..none }), [3, 5, 7, 8]);
         assert_eq!(places(KeepArgs { keep_daily: NonZeroUsize::new(3), ..none }), [2, 5, 7, 8]);
         assert_eq!(places(KeepArgs { keep_weekly: NonZeroUsize::new(9), ..none }), [0, 5, 7, 8], "across the year");
         assert_eq!(places(KeepArgs { keep_monthly: NonZeroUsize::new(9), ..none }), [1, 7, 8]);
         let both = KeepArgs { keep: NonZeroUsize::new(3), keep_monthly: NonZeroUsize::new(2), ..none };
-        assert_eq!(places(both), [1, 6, 7, 8]);
+        assert_eq!(places(both), [1, 5, 6, 7, 8]);
     }
 }
