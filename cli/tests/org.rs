@@ -61,3 +61,21 @@ fn a_cluster_becomes_what_a_file_says() {
     dev.ok("sed 's/encrypted = false/encrypted = true/' wanted.toml > other.toml");
     assert!(dev.fails("unibusctl apply other.toml", &[3]).contains("make another room"));
 }
+
+#[test]
+fn a_revoked_user_is_reinstated_only_by_name() {
+    let dev = Dev::start();
+    dev.ok("unibusctl identity new bob && unibusctl user add bob --key bob.pub && unibusctl export > org.toml");
+    dev.ok("unibusctl user revoke bob --yes");
+    let status = || dev.ok("unibusctl user list | grep ^bob | cut -f3");
+
+    for flags in ["", "--yes --remove users", "--reinstate admin"] {
+        let said = dev.fails(&format!("unibusctl apply org.toml {flags}"), &[3]);
+        assert!(said.contains("--reinstate bob"), "{said}");
+    }
+    dev.fails("unibusctl apply org.toml --reinstate bob,nobody", &[2]);
+    assert_eq!(status(), "revoked\n");
+
+    assert_eq!(dev.ok("unibusctl apply org.toml --reinstate bob"), "+ access of user bob\n");
+    assert_eq!(status(), "active\n");
+}

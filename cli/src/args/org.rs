@@ -4,12 +4,13 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use unibus_proto::id::Handle;
 
 /// Makes users, grants, rooms, members and your consumers as a file says
 ///
 /// Prints each change (+ adds, ~ changes, - removes) and makes only what differs, so it can run every minute. What the
-/// file does not mention stays; so does what it leaves out of a list, unless --remove names that kind. Exit code 3 if
-/// something cannot be done, with the reason.
+/// file does not mention stays; so does what it leaves out of a list, unless --remove names that kind. A revoked
+/// user stays revoked unless --reinstate names the user. Exit code 3 if something cannot be done, with the reason.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -27,6 +28,9 @@ pub struct ApplyArgs {
     /// Also remove what the lists in the file leave out
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub remove: Vec<Removal>,
+    /// Give these revoked users their access back, if the file lists them without `revoked = true`
+    #[arg(long, value_delimiter = ',', value_name = "USERS")]
+    pub reinstate: Vec<Handle>,
 }
 
 /// Things that `apply` removes only when told.

@@ -42,13 +42,18 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
     let wanted = Org::parse(&text).map_err(|why| {
         Failure::usage(format!("{name}: {why}; nothing was changed")).remedy("unibusctl export shows the form")
     })?;
+    let is_active = |user: &str| wanted.users.get(user).is_some_and(|user| !user.revoked);
+    if let Some(user) = args.reinstate.iter().find(|user| !is_active(user.as_str())) {
+        let why = format!("--reinstate {user}: {name} does not list {user} as an active user; nothing was changed");
+        return Err(Failure::usage(why).remedy("list the user in [users], without `revoked = true`"));
+    }
     let client = Session::open(global, out)?.client;
     let present = read::present(&client, Some(&wanted)).await?;
     read::check_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
     })?;
     let Plan { changes, mut cannot, kept } =
-        Plan::of(&present, &wanted, &args.remove, client.identity().handle.as_str());
+        Plan::of(&present, &wanted, &args.remove, &args.reinstate, client.identity().handle.as_str());
     let mut done = Vec::new();
     for change in changes {
         if !args.dry_run

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use unibus_proto::id::Handle;
+
 use super::file::{Consumer, GrantedRight, MemberRole, Org, Role, Room, User};
 use crate::args::Removal;
 
@@ -38,9 +40,9 @@ pub struct Plan {
 
 impl Plan {
     /// Compares the `present` state, as `me` sees it, with the `wanted` one. Only removals of the kinds in `removes` are
-    /// planned.
-    pub fn of(present: &Org, wanted: &Org, removes: &[Removal], me: &str) -> Self {
-        let mut plan = Differ { plan: Self::default(), removals: Vec::new(), removes, me };
+    /// planned, and only the revoked users in `reinstates` get their access back.
+    pub fn of(present: &Org, wanted: &Org, removes: &[Removal], reinstates: &[Handle], me: &str) -> Self {
+        let mut plan = Differ { plan: Self::default(), removals: Vec::new(), removes, reinstates, me };
         plan.users(&present.users, &wanted.users);
         plan.grants(&present.grants, &wanted.grants);
         plan.rooms(&present.rooms, &wanted.rooms);
@@ -54,6 +56,7 @@ struct Differ<'a> {
     plan: Plan,
     removals: Vec<Change>,
     removes: &'a [Removal],
+    reinstates: &'a [Handle],
     me: &'a str,
 }
 
@@ -87,6 +90,14 @@ impl Differ<'_> {
                     continue;
                 }
                 if known.revoked && !*revoked {
+                    // The file may be older than the revocation, and the key stolen.
+                    if !self.reinstates.iter().any(|named| named.as_str() == user) {
+                        self.plan.cannot.push(format!(
+                            "user {user} was revoked and stays revoked: write `revoked = true` in the file, or give \
+                             the access back with --reinstate {user}"
+                        ));
+                        continue;
+                    }
                     self.plan.changes.push(Change::Reinstate { user: user.clone() });
                 }
                 if known.role != *role {
@@ -257,15 +268,19 @@ mod tests {
 
     #[test]
     fn equal_states_need_nothing_and_a_file_says_all_of_one() {
-        assert_eq!(Plan::of(&org(), &org(), &ALL, "alice"), Plan::default());
+        assert_eq!(Plan::of(&org(), &org(), &ALL, &[], "alice"), Plan::default());
         assert_eq!(Org::parse(&toml::to_string(&org()).unwrap()).unwrap(), org());
-        assert_eq!(Plan::of(&org(), &Org::default(), &ALL, "alice"), Plan::default(), "an empty file says nothing");
+        assert_eq!(
+            Plan::of(&org(), &Org::default(), &ALL, &[], "alice"),
+            Plan::default(),
+            "an empty file says nothing"
+        );
     }
 
     #[test]
     fn a_blank_cluster_gets_everything_in_a_possible_order() {
         let present = Org { users: [("alice".to_owned(), org().users["alice"].clone())].into(), ..Org::default() };
-        let changes = Plan::of(&present, &org(), &[], "alice").changes;
+        let changes = Plan::of(&present, &org(), &[], &[], "alice").changes;
         let [user, grant, room, member, consumer] = &changes[..] else { panic!("{changes:?}") };
         assert!(matches!(user, Change::AddUser { user, role: Role::Member, .. } if user == "bob"));
         assert!(matches!(grant, Change::Grant { rights, .. } if rights == &[GrantedRight::Create]));
@@ -287,7 +302,7 @@ mod tests {
         let mut present = org();
         present.rooms.insert("ops.old".into(), Room::default());
 
-        let careful = Plan::of(&present, &wanted, &[], "alice");
+        let careful = Plan::of(&present, &wanted, &[], &[], "alice");
         let kinds: BTreeSet<_> = careful.kept.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, ALL.into());
         let adds = |change: &Change| {
@@ -295,7 +310,7 @@ mod tests {
         };
         assert!(careful.changes.iter().all(adds), "{:?}", careful.changes);
 
-        let whole = Plan::of(&present, &wanted, &ALL, "alice");
+        let whole = Plan::of(&present, &wanted, &ALL, &[], "alice");
         assert!(whole.kept.is_empty());
         assert_eq!(whole.changes.len(), careful.changes.len() + careful.kept.len());
         assert!(matches!(whole.changes.last(), Some(Change::Revoke { user }) if user == "bob"));
@@ -308,7 +323,7 @@ mod tests {
         wanted.users.get_mut("bob").unwrap().key = [1; 32];
         wanted.rooms.get_mut("ops.log").unwrap().encrypted = true;
         wanted.rooms.get_mut("ops.log").unwrap().members.insert("alice".into(), MemberRole::Reader);
-        let plan = Plan::of(&org(), &wanted, &ALL, "alice");
+        let plan = Plan::of(&org(), &wanted, &ALL, &[], "alice");
         assert_eq!((plan.changes, plan.cannot.len()), (Vec::new(), 4));
     }
 
