@@ -51,7 +51,7 @@ fn p8_keys_are_taken_once_while_their_leaders_die() {
 #[test]
 fn p7_nodes_that_lie_to_a_member_are_found_out() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "lying-nodes"]);
-    assert!(passed && output.contains("lie-found-out 21"), "{output}");
+    assert!(passed && output.contains("lie-found-out 27"), "{output}");
 }
 
 #[test]

@@ -192,6 +192,10 @@ impl From<Error> for Failure {
             return failure;
         }
         let failure = Self::of_code(error.code, error.message);
+        if error.code == ErrorCode::Corrupt && failure.message.contains("a node lies") {
+            // The usual remedy of this code is for damaged files.
+            return failure.remedy("ask an admin whether the cluster was restored; if it was not, distrust that node");
+        }
         match (error.situation, error.outcome, failure.happened) {
             (Situation::WrongTime, ..) => failure.remedy(format!(
                 "set the clock of this machine, which shows {}, and run the same command again; if it is right, the nodes' \

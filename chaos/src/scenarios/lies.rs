@@ -12,9 +12,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    ClaimKeysResponse, ConsumerSettings, DeviceKind, DeviceList, FetchResponse, GetDeviceListResponse, GetRoomResponse,
-    Header, KeyBackup, OneTimeKey, ReadBackupResponse, ReadRosterResponse, RoomPolicy, RoomRole, RosterEntry,
-    RosterEvent, RosterOp, Signed, UserRole,
+    ClaimKeysResponse, ConsumerSettings, DeviceKind, DeviceList, EpochBump, FetchResponse, GetDeviceListResponse,
+    GetRoomResponse, Header, KeyBackup, OneTimeKey, ReadBackupResponse, ReadRosterResponse, Room, RoomPolicy, RoomRole,
+    RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
 };
 
 use crate::invariants::Violation;
@@ -39,6 +39,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     scene.about_people().await?;
     scene.about_messages().await.map_err(|error| broken(format!("reading without a lie: {error}")))??;
     scene.about_work().await.map_err(|error| broken(format!("working without a lie: {error}")))??;
+    scene.about_the_roster().await?;
     scene.about_removal().await.map_err(|error| broken(format!("removing without a lie: {error}")))??;
     run.publish(rooms[0], "after").await;
     run.converge().await?;
@@ -199,6 +200,109 @@ impl<'a> Scene<'a> {
         let fetched = self.alice.consumer(&self.subject, name).fetch(10, Duration::from_secs(5)).await;
         self.liar.be_honest();
         Ok(self.judge("work from another room", fetched, "the node hands out what is of room ops.plain"))
+    }
+
+    /// Validly signed rosters that make eve, a user of the cluster, a reader. Each is shown to a new program of alice's
+    /// device.
+    async fn about_the_roster(&self) -> Result<(), Violation> {
+        let failed = |error: Error| broken(format!("changing members without a lie: {error}"));
+        let eve = self.outsider().await.map_err(failed)?;
+        let room = self.alice.room(&self.subject).await.map_err(failed)?;
+        let invented = self.invent_roster(&eve, &room);
+        let show = |entries: Vec<RosterEntry>| {
+            self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
+                answer.entries = if answer.entries.is_empty() { Vec::new() } else { entries.clone() };
+            });
+        };
+        let program = self.stranger("alice");
+        for lie in ["an invented roster", "an invented roster, at the second attempt"] {
+            show(invented.clone());
+            self.refuses(lie, &program, "another creation").await?;
+        }
+        show(invented);
+        self.judge(
+            "an invented roster as a restore",
+            program.restored_roster(&self.subject).await,
+            "another creation",
+        )?;
+        show(Vec::new());
+        self.refuses("an empty roster", &program, "found no event").await?;
+
+        // A restore that only loses a new member needs no confirmation.
+        self.alice.add_member(&self.subject, &eve.handle, RoomRole::Member).await.map_err(failed)?;
+        let running = self.stranger("alice");
+        running.resolve(&self.subject).await.map_err(failed)?;
+        self.end_roster_at(room.roster_height);
+        self.stranger("alice").resolve(&self.subject).await.map_err(failed)?;
+        self.liar.be_honest();
+
+        self.alice.remove_member(&self.subject, &eve.handle).await.map_err(failed)?;
+        self.say(&program, "without eve").await.map_err(failed)?;
+        for program in [&self.stranger("alice"), &running] {
+            self.end_roster_at(room.roster_height + 1);
+            self.refuses("a roster from before a removal", program, "room accept-restore team.secrets").await?;
+        }
+
+        self.end_roster_at(room.roster_height + 1);
+        let restored = running.restored_roster(&self.subject).await.map_err(failed)?;
+        let restored = restored.filter(|restored| restored.members.contains(&eve.handle));
+        let restored = restored.ok_or_else(|| broken("a restored roster does not name who is back".into()))?;
+        running.accept_restored(&restored).await.map_err(failed)?;
+        self.say(&self.stranger("alice"), "after a confirmed restore").await.map_err(failed)?;
+        self.liar.be_honest();
+        Ok(())
+    }
+
+    /// Adds a user who is no member of the room, with a device that can be given keys.
+    async fn outsider(&self) -> Result<Identity, Error> {
+        let mut random = Random::stream(1, "eve", 0);
+        let handle = "eve".parse().expect("a handle");
+        let eve = Identity::generate(handle, DeviceKind::Service, 1, |buffer| random.fill(buffer));
+        self.alice.add_user(&eve.public_card(), UserRole::Member).await?;
+        let client = self.run.load().connect(&self.run.platform(622), &eve, None).await;
+        let own: Subject = "eve.own".parse().expect("a subject");
+        client.create_room(&own, RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).await?;
+        Sealer::new(client, &self.dir.join("eve")).resolve(&own).await?;
+        Ok(eve)
+    }
+
+    /// A roster with the id and the subject of `room`, which `author` has created and alice belongs to.
+    fn invent_roster(&self, author: &Identity, room: &Room) -> Vec<RosterEntry> {
+        let cluster = self.alice.cluster_id();
+        let about = |op: RosterOp, user: &Identity| RosterEvent {
+            op: op.into(),
+            subject_user: user.handle.to_string(),
+            subject_key_fingerprint: unibus_proto::signed::sha256(user.user_key.as_bytes()).to_vec().into(),
+            role: RoomRole::Admin.into(),
+            ..RosterEvent::default()
+        };
+        let create = RosterEvent {
+            room_id: room.room_id.clone(),
+            subject: room.subject.clone(),
+            policy: room.policy,
+            actor_user: author.handle.to_string(),
+            actor_device: author.device_id().to_bytes(),
+            actor_list_version: 1,
+            created_ms: room.created_ms,
+            ..about(RosterOp::Create, author)
+        };
+        let event = Some(Signed::sign(cluster, &create, &[&author.device_key]));
+        let first = RosterEntry { event, actor: Some(author.actor_proof(cluster)), sequence: 0 };
+        let second = forged(author, &first, cluster, about(RosterOp::Add, self.alice.identity()));
+        vec![first, second]
+    }
+
+    /// Hides the roster's events above `height`. An unsigned bump stands in for the epoch of a hidden removal.
+    fn end_roster_at(&self, height: u64) {
+        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
+            answer.entries.retain(|entry| {
+                let event = entry.event.as_ref().and_then(|event| event.decode_unverified::<RosterEvent>().ok());
+                event.is_some_and(|event| event.height <= height)
+            });
+            if let Some(last) = answer.entries.last() {
+                answer.bumps.push(EpochBump { epoch: 1, from_sequence: last.sequence + 1, ..EpochBump::default() });
+            }
+        });
     }
 
     /// Only the signature of an admin who removed the room frees its subject for another one.

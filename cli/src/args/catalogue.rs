@@ -57,6 +57,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("room update", Write, "admin of the room", "room"),
     ("room list", Read, "member of the cluster", "room_list"),
     ("room info", Read, "subscribe to the room", "room"),
+    ("room accept-restore", Destroy, "subscribe to the room", "restore_accepted"),
     ("room remove", Destroy, "admin of the room", "room_removed"),
     ("room purge", Destroy, "admin of the room", "room"),
     ("room member add", Write, "admin of the room", "member_change"),

@@ -87,6 +87,19 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
     },
+    /// Lets this device use an encrypted room again after the cluster was restored from a backup
+    ///
+    /// A device refuses a room whose roster lacks a change that the device has seen, because a lying node could bring
+    /// a removed member back that way. Run this only if an admin confirms the restore, and after the room's admins
+    /// have repeated the lost removals. It lists the members before it asks. Then restart this device's programs.
+    #[command(
+        before_help = "Examples:\n  unibusctl room accept-restore team.secrets",
+        after_help = "Next: unibusctl room member list SUBJECT"
+    )]
+    AcceptRestore {
+        /// The room
+        subject: Subject,
+    },
     /// Removes a room with all its messages; only its admins may
     ///
     /// Whoever reads or publishes there ends with ROOM_CLOSED, and the subject is free again. Your device signs the

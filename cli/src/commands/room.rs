@@ -15,7 +15,7 @@ use crate::args::{Global, RetainArgs, RoomCommand};
 use crate::exit::{Failure, Result};
 use crate::output::{Column, FIELDS, Output, bytes, count, thousands};
 use crate::place::{self, Place};
-use crate::session::{During, Session, confirm_loss};
+use crate::session::{During, Session, confirm_loss, sealer};
 use crate::time::rfc3339;
 
 const HEAD: [Column<'_>; 7] =
@@ -38,6 +38,7 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
             list(&Session::open(global, out)?.client, filter.as_ref(), (*limit, with_own), out).await
         }
         RoomCommand::Info { subject } => info(&Session::open(global, out)?.client, subject, out).await,
+        RoomCommand::AcceptRestore { subject } => accept_restore(subject, global, out).await,
         RoomCommand::Remove { subject } => remove(subject, global, out).await,
         RoomCommand::Purge { subject, before } => purge(subject, *before, global, out).await,
         RoomCommand::Member(command) => member::run(command, global, out).await,
@@ -108,6 +109,24 @@ async fn update(
         done.sequence
     ));
     Ok(())
+}
+
+async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Result<()> {
+    let sealer = sealer(Session::open(global, out)?.client)?;
+    let step = format!("accept the restore of room {subject}");
+    let words = match sealer.restored_roster(subject).await.during(&step)? {
+        Some(roster) => {
+            let members: Vec<_> = roster.members.iter().map(ToString::to_string).collect();
+            let readers = format!("{} can read what this device publishes to {subject}", members.join(", "));
+            confirm_loss(global, out, &format!("with the restored roster, {readers}"), subject.as_str())?;
+            sealer.accept_restored(&roster).await.during(step)?;
+            Some(format!("accepted: {readers}"))
+        }
+        None => None,
+    };
+    let value = json!({ "subject": subject.as_str(), "changed": words.is_some() });
+    let unchanged = || format!("nothing to accept: this device misses no change in the roster of {subject}");
+    out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
 }
 
 async fn remove(subject: &Subject, global: &Global, out: Output) -> Result<()> {

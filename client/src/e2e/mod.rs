@@ -28,7 +28,7 @@ pub use refusal::{Outlook, Refusal};
 #[allow(deprecated, reason = "programs written for earlier versions use it")]
 pub use rooms::Answer;
 pub use rooms::{AckFuture, Opener, Seals};
-pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, Sealer};
+pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, RestoredRoster, Sealer};
 pub use trust::{Acquaintance, ReplacedKey};
 
 #[cfg(test)]

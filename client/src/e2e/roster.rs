@@ -9,7 +9,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
 use unibus_proto::log::{Proposal, RoomCreate, RosterAppend};
 use unibus_proto::row::RoomRow;
-use unibus_proto::v1::{EpochBump, RoomPolicy, RoomRole, RosterEntry, RosterEvent, Signed};
+use unibus_proto::v1::{EpochBump, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed};
 
 use crate::{Error, ErrorCode, Received, RosterChange};
 
@@ -24,6 +24,7 @@ pub(super) struct Roster {
     row: RoomRow,
     height: u64,
     creation: Option<[u8; 32]>,
+    anchor: Option<[u8; 32]>,
     /// Epochs that began with an event: its place, and the epoch from there on without the bumps.
     epochs: Vec<(u64, u64)>,
     /// Epochs that began without an event: the epoch, and the first place where it holds.
@@ -42,7 +43,7 @@ impl Roster {
         let (epochs, bumps) = (Vec::new(), Vec::new());
         let (members, events, shared) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         let row = RoomRow::default();
-        Self { room, machine, row, height: 0, creation: None, epochs, bumps, members, events, shared }
+        Self { room, machine, row, height: 0, creation: None, anchor: None, epochs, bumps, members, events, shared }
     }
 
     /// The height of the next event.
@@ -93,6 +94,9 @@ impl Roster {
             self.note(sequence, &event.subject_user);
             if let Ok(hash) = self.head()[..].try_into() {
                 self.creation.get_or_insert(hash);
+                if event.op() != RosterOp::Add {
+                    self.anchor = Some(hash);
+                }
                 self.events.insert(hash, sequence);
                 self.shared.extend(self.policy().share_history.then_some(hash));
             }
@@ -134,6 +138,16 @@ impl Roster {
     /// SHA-256 of the first event, once it is known.
     pub fn creation(&self) -> Option<[u8; 32]> {
         self.creation
+    }
+
+    /// SHA-256 of the newest event that may have taken a right away. All events after it only add members.
+    pub fn anchor(&self) -> Option<[u8; 32]> {
+        self.anchor
+    }
+
+    /// Returns whether an event is part of this roster.
+    pub fn contains(&self, event: &[u8; 32]) -> bool {
+        self.events.contains_key(event)
     }
 
     /// Returns whether an admin has signed that the room is removed.

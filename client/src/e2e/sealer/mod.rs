@@ -12,7 +12,6 @@ use tokio::sync::Mutex;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::ReadRosterResponse;
 
 use super::Refusal;
 use super::attached::Body;
@@ -22,7 +21,7 @@ use super::roster::Roster;
 use super::store::{Records, Store};
 use super::trust::Acquaintance;
 use crate::platform::Platform;
-use crate::{Ack, Client, Error, ErrorCode, Message, Publisher, RosterChange};
+use crate::{Ack, Client, Error, ErrorCode, Message, Publisher, RosterChange, Situation};
 
 mod ahead;
 mod backup;
@@ -31,6 +30,7 @@ mod people;
 mod questions;
 mod reading;
 mod recipients;
+mod rosters;
 mod upkeep;
 
 use questions::Questions;
@@ -39,6 +39,7 @@ use reading::Absent;
 pub use backup::{BackupStatus, Restored};
 pub use history::GivenHistory;
 pub use reading::Opened;
+pub use rosters::RestoredRoster;
 
 /// Messages sealed for one write of the device's store.
 const SEALED_TOGETHER: usize = 128;
@@ -65,7 +66,10 @@ struct State {
     /// Subjects of encrypted rooms, with the room that each stood for when it was first seen.
     rooms: BTreeMap<String, RoomId>,
     people: BTreeMap<Handle, Acquaintance>,
+    /// Rosters that agree with what this device saw before.
     rosters: BTreeMap<RoomId, Roster>,
+    /// The anchor of each roster when this program last compared it with the store.
+    anchors: BTreeMap<RoomId, [u8; 32]>,
     checked: BTreeMap<RoomId, Duration>,
     openings: BTreeMap<Vec<u8>, InboundSession>,
     /// The range of places that was read of each room without a gap: the first and the last.
@@ -160,17 +164,16 @@ impl<P: Platform> Sealer<P> {
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
-            None if is_encrypted => {
+            _ if is_encrypted && state.rosters[&id].subject() != subject.as_str() => {
                 let signed = state.rosters[&id].subject();
-                if signed != subject.as_str() {
-                    let message = format!(
-                        "{subject}: a node says that it is room {id}, which was made as {signed:?}; nothing was sent"
-                    );
-                    return Err(Error::new(ErrorCode::Corrupt, message));
-                }
+                let message = format!(
+                    "{subject}: a node says that it is room {id}, which was made as {signed:?}; nothing was sent"
+                );
+                return Err(Error::new(ErrorCode::Corrupt, message));
+            }
+            None if is_encrypted => {
                 let mut records = self.records().await?;
                 records.put(&place, &id.to_string());
-                records.put(&creation_place(id), &state.rosters[&id].creation());
                 records.commit()?;
             }
             _ => {}
@@ -186,19 +189,17 @@ impl<P: Platform> Sealer<P> {
     /// creation that this device saw.
     async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<bool, Error> {
         match self.read_roster(state, room).await {
-            Err(error) if error.is_transient() => return Err(error),
+            Err(error) if error.is_transient() || error.situation == Situation::KeyStore => return Err(error),
             // Not found, or not a valid roster: no proof.
             Err(_) => return Ok(false),
             Ok(()) => {}
         }
-        let Some(roster) = state.rosters.get(&room).filter(|roster| roster.is_closed()) else { return Ok(false) };
-        let mut records = self.records().await?;
-        let seen: Option<Option<[u8; 32]>> = records.get(&creation_place(room))?;
-        if seen.is_some_and(|seen| seen != roster.creation()) {
+        if !state.rosters.get(&room).is_some_and(Roster::is_closed) {
             return Ok(false);
         }
+        let mut records = self.records().await?;
         records.remove(&room_place(subject));
-        records.remove(&creation_place(room));
+        rosters::forget(&mut records, room);
         records.commit()?;
         state.rooms.remove(subject);
         Ok(true)
@@ -333,20 +334,6 @@ impl<P: Platform> Sealer<P> {
         Ok(sealing)
     }
 
-    async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
-        let cluster = self.client.cluster_id();
-        let roster = state.rosters.entry(room).or_insert_with(|| Roster::new(room, cluster));
-        loop {
-            let ReadRosterResponse { entries, bumps } =
-                self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?;
-            if entries.is_empty() && bumps.is_empty() {
-                return Ok(());
-            }
-            roster.extend(entries)?;
-            roster.follow(bumps);
-        }
-    }
-
     /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
     /// Nodes are trusted for rooms that are not encrypted.
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
@@ -366,6 +353,8 @@ impl<P: Platform> Sealer<P> {
         }
         if !stands(&state) {
             self.read_roster(&mut state, change.room_id).await?;
+        } else if state.has_new_anchor(change.room_id) {
+            self.check_roster(&mut state, &mut self.records().await?, change.room_id, None).await?;
         }
         if !stands(&state) {
             return Ok(Some(Refusal::Forged));
@@ -380,9 +369,4 @@ impl<P: Platform> Sealer<P> {
 /// The record of the room that a subject stands for.
 fn room_place(subject: &str) -> String {
     format!("room/{subject}")
-}
-
-/// The record of the first event of a room's roster.
-fn creation_place(room: RoomId) -> String {
-    format!("creation/{room}")
 }

@@ -66,7 +66,7 @@ impl<P: Platform> Sealer<P> {
         records: &mut Records<'_, P>,
         room: RoomId,
     ) -> Result<Vec<Recipient>, Error> {
-        self.read_roster(state, room).await?;
+        self.read_roster_with(state, records, room).await?;
         let members = state.rosters[&room].members();
         let found = members.into_iter().map(|(user, fingerprint)| self.member(user, fingerprint));
         let mut recipients = Vec::new();

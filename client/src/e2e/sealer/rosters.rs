@@ -1,0 +1,197 @@
+//! Reads rosters from nodes, and compares them with what this device saw before, in any of its programs.
+//!
+//! Signatures alone do not suffice: anybody can sign a new roster for a known room id, and a roster that ends before
+//! a member's removal is validly signed too. The store therefore has two hashes for each room: that of its creation,
+//! and that of its [anchor](Roster::anchor). Events after the anchor only add members, so a node that hides them
+//! gains no reader, and a restore from a backup that lacks them locks nobody out.
+//!
+//! A hash that the store lacks, such as one that an earlier release did not write, is trusted at first sight.
+
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::ReadRosterResponse;
+
+use super::{Sealer, State, room_place};
+use crate::e2e::outbound::OutboundSession;
+use crate::e2e::roster::Roster;
+use crate::e2e::store::Records;
+use crate::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RestoredRoster {
+    /// The members by this roster. Users who were removed after the backup are among them.
+    pub members: Vec<Handle>,
+    room: RoomId,
+    anchor: Option<[u8; 32]>,
+}
+
+impl<P: Platform> Sealer<P> {
+    /// The roster that nodes show for an encrypted room, if this device refuses it because changes are missing.
+    /// Changes nothing. A roster with another creation is an error, since no restore explains it.
+    pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
+        let records = self.records().await?;
+        let known: Option<String> = records.get(&room_place(subject.as_str()))?;
+        let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
+        let seen = Seen::load(&records, room)?;
+        drop(records);
+
+        let mut roster = Roster::new(room, self.client.cluster_id());
+        self.fetch_events(room, &mut roster).await?;
+        seen.check_creation(room, &roster)?;
+        let members = roster.members().into_iter().map(|(user, _)| user).collect();
+        Ok(seen.is_ahead_of(&roster).then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
+    }
+
+    /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now
+    /// on. A lying node looks the same as a restore, so a person must confirm that there was one.
+    pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
+        let mut state = self.state.lock().await;
+        let mut records = self.records().await?;
+        records.put(&anchor_place(roster.room), &roster.anchor);
+        // The session's certificate may name a lost event, and readers would refuse its messages.
+        records.remove(&OutboundSession::place(roster.room));
+        state.drop_roster(roster.room);
+        records.commit()
+    }
+
+    /// Brings a room's roster in `state` up to date. The caller must not have the store open.
+    pub(super) async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
+        let new = self.fetch_roster(state, room).await?;
+        self.check_roster(state, &mut self.records().await?, room, new).await
+    }
+
+    /// Like [`read_roster`](Self::read_roster), for a caller that has the store open.
+    pub(super) async fn read_roster_with(
+        &self,
+        state: &mut State,
+        records: &mut Records<'_, P>,
+        room: RoomId,
+    ) -> Result<(), Error> {
+        let new = self.fetch_roster(state, room).await?;
+        self.check_roster(state, records, room, new).await
+    }
+
+    /// Extends the roster in `state`, or returns a new one. A new roster stays out of `state` until it is checked:
+    /// otherwise a node could plant its first page there by failing the request for the second.
+    async fn fetch_roster(&self, state: &mut State, room: RoomId) -> Result<Option<Roster>, Error> {
+        if let Some(roster) = state.rosters.get_mut(&room) {
+            return self.fetch_events(room, roster).await.map(|()| None);
+        }
+        let mut roster = Roster::new(room, self.client.cluster_id());
+        self.fetch_events(room, &mut roster).await?;
+        Ok(Some(roster))
+    }
+
+    async fn fetch_events(&self, room: RoomId, roster: &mut Roster) -> Result<(), Error> {
+        loop {
+            let ReadRosterResponse { entries, bumps } =
+                self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?;
+            if entries.is_empty() && bumps.is_empty() {
+                break;
+            }
+            roster.extend(entries)?;
+            roster.follow(bumps);
+        }
+        let empty = || format!("roster of room {room}: found no event, expected its creation: a node lies");
+        roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
+    }
+
+    /// Compares the `new` roster, or else the one in `state`, with the store, and saves its hashes. After an error,
+    /// `state` has no roster of the room.
+    pub(super) async fn check_roster(
+        &self,
+        state: &mut State,
+        records: &mut Records<'_, P>,
+        room: RoomId,
+        new: Option<Roster>,
+    ) -> Result<(), Error> {
+        let compared = state.anchors.get(&room).copied();
+        let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
+        let seen = Seen::load(records, room)?;
+        seen.check_creation(room, &roster)?;
+        if seen.is_ahead_of(&roster) {
+            // Another program of this device may have read the roster later than this one. Reads are linearizable,
+            // and the store is locked now, so even a lagging node must show the anchor this time.
+            self.fetch_events(room, &mut roster).await?;
+        }
+        if seen.is_ahead_of(&roster) {
+            let subject = roster.subject();
+            let message = format!(
+                "{subject}: its roster lacks a change that this device has seen, such as a member's removal: a node \
+                 lies, or the cluster was restored from a backup; nothing was sent. Only if an admin confirms a \
+                 restore: unibusctl room accept-restore {subject}"
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+
+        // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
+        if roster.anchor() != compared && (seen.creation, seen.anchor) != (roster.creation(), roster.anchor()) {
+            records.put(&creation_place(room), &roster.creation());
+            records.put(&anchor_place(room), &roster.anchor());
+            records.commit()?;
+        }
+        state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
+        state.rosters.insert(room, roster);
+        Ok(())
+    }
+}
+
+impl State {
+    /// Returns whether a room's roster has an anchor that was not compared with the store yet.
+    pub(super) fn has_new_anchor(&self, room: RoomId) -> bool {
+        self.rosters.get(&room).and_then(Roster::anchor) != self.anchors.get(&room).copied()
+    }
+
+    fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
+        self.checked.remove(&room);
+        self.anchors.remove(&room);
+        self.rosters.remove(&room)
+    }
+}
+
+/// The hashes that the store has of a room's roster.
+struct Seen {
+    creation: Option<[u8; 32]>,
+    anchor: Option<[u8; 32]>,
+}
+
+impl Seen {
+    fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
+        let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
+        Ok(Self { creation: hash(creation_place(room))?, anchor: hash(anchor_place(room))? })
+    }
+
+    fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
+        if self.creation.is_none() || self.creation == roster.creation() {
+            return Ok(());
+        }
+        let message = format!(
+            "roster of room {room}: it begins with another creation than this device saw before: a node lies; nothing \
+             was sent. Tell the cluster's admins, and use another node"
+        );
+        Err(Error::new(ErrorCode::Corrupt, message))
+    }
+
+    fn is_ahead_of(&self, roster: &Roster) -> bool {
+        self.anchor.is_some_and(|anchor| !roster.contains(&anchor))
+    }
+}
+
+/// Removes the hashes of a room that was removed.
+pub(super) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
+    records.remove(&creation_place(room));
+    records.remove(&anchor_place(room));
+}
+
+/// The record of the first event of a room's roster.
+fn creation_place(room: RoomId) -> String {
+    format!("creation/{room}")
+}
+
+/// The record of the newest anchor that this device has seen in a room's roster.
+fn anchor_place(room: RoomId) -> String {
+    format!("anchor/{room}")
+}
