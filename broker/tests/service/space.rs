@@ -48,9 +48,30 @@ fn leads_something(cluster: &Cluster, node: u64) -> bool {
 }
 
 impl User {
+    /// This user at each node in turn, as an SDK moves on after a refusal. Messages are stored while two disks have
+    /// space, so the third may fill up completely, and its node then sends clients elsewhere.
+    fn at_each_node(&self, cluster: &Cluster) -> impl Iterator<Item = Self> {
+        (1..=cluster.nodes.len()).cycle().map(|node| {
+            let mut moved = self.clone();
+            moved.service = cluster.service(node);
+            moved
+        })
+    }
+
     /// Changes how long a room keeps its messages.
-    async fn bound(&self, room: &Room, retention: RoomRetention) {
-        let newest = self.get(room).await.unwrap();
+    async fn bound(&self, cluster: &Cluster, room: &Room, retention: RoomRetention) {
+        let begun = now::<HubEnv>();
+        for user in self.at_each_node(cluster) {
+            let Err(failure) = user.try_bound(room, retention).await else { return };
+            // Right after the messages, snapshots and tables may briefly take the remaining space.
+            assert!(matches!(failure.code, ErrorCode::DiskFull | ErrorCode::Draining), "{failure}");
+            assert!(begun.elapsed() < Duration::from_secs(20), "the room cannot be bounded: {failure}");
+            sleep::<HubEnv>(Duration::from_millis(100)).await;
+        }
+    }
+
+    async fn try_bound(&self, room: &Room, retention: RoomRetention) -> Result<(), Failure> {
+        let newest = self.get(room).await?;
         let policy = RoomPolicy { persist: true, retention: Some(retention), ..RoomPolicy::default() };
         let event = RosterEvent {
             room_id: room.room_id.clone(),
@@ -60,18 +81,7 @@ impl User {
             ..self.event(RosterOp::Policy)
         };
         let (event, actor) = self.sign(&event);
-        let begun = now::<HubEnv>();
-        // Right after the messages, snapshots and tables may briefly take the remaining space: an SDK retries as
-        // well.
-        while let Err(failure) = self
-            .service
-            .append_roster(&self.caller, AppendRosterRequest { event: event.clone(), actor: actor.clone() })
-            .await
-        {
-            assert_eq!(failure.code, ErrorCode::DiskFull, "{failure}");
-            assert!(begun.elapsed() < Duration::from_secs(20), "the room cannot be bounded: {failure}");
-            sleep::<HubEnv>(Duration::from_millis(100)).await;
-        }
+        self.service.append_roster(&self.caller, AppendRosterRequest { event, actor }).await.map(drop)
     }
 }
 
@@ -311,9 +321,10 @@ async fn fill(user: &User, room: &Room) -> u64 {
     unreachable!("numbers do not end")
 }
 
-async fn until_stored(user: &User, room: &Room, number: u64) {
+async fn until_stored(cluster: &Cluster, user: &User, room: &Room, number: u64) {
     let begun = now::<HubEnv>();
-    while let Err(failure) = user.publish(room, number, &["there is space again"]).await {
+    for user in user.at_each_node(cluster) {
+        let Err(failure) = user.publish(room, number, &["there is space again"]).await else { return };
         assert!(begun.elapsed() < Duration::from_secs(20), "no space comes back: {failure}");
     }
 }
@@ -327,9 +338,30 @@ async fn a_room_that_is_bounded_makes_room_on_full_disks() {
         let room = alice.create("ops.big").await;
         let _disks = SmallDisks::of(&cluster, full);
         let next = fill(&alice, &room).await;
-        alice.bound(&room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
-        until_stored(&alice, &room, next).await;
+        alice.bound(&cluster, &room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
+        until_stored(&cluster, &alice, &room, next).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_room_is_bounded_through_another_node_when_one_has_no_space_at_all() {
+    let cluster = Cluster::start(3).await;
+    let alice = cluster.user("alice", 1).await;
+    let elsewhere = alice.at(cluster.service(2)).await;
+    let room = alice.create("ops.big").await;
+    leave(&cluster, 1, Some(NONE));
+    eventually("node 1 leads nothing", || !leads_something(&cluster, 1)).await;
+    elsewhere.create("ops.missed").await;
+    (2..=3).for_each(|node| leave(&cluster, node, Some(LOW)));
+    eventually("all are full", || cluster.nodes.iter().all(|node| !node.not_ready().is_empty())).await;
+    eventually("node 1 is behind", || cluster.service(1).shards().starved().is_some()).await;
+    let refusal = alice.get(&room).await.expect_err("it lacks entries of meta");
+    assert!(refusal.code == ErrorCode::Draining && refusal.message.contains("behind in group meta"), "{refusal}");
+
+    let retention = RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() };
+    alice.bound(&cluster, &room, retention).await;
+
+    assert_eq!(elsewhere.get(&room).await.unwrap().policy.unwrap().retention, Some(retention));
 }
 
 /// The others go on, and the node with the full disk follows them until it has space again.
@@ -346,7 +378,7 @@ async fn a_room_that_is_bounded_makes_room_on_the_only_full_disk() {
         alice.publish(&room, number, &[body.as_str(); 4]).await.expect("two nodes have space");
         number += 4;
     }
-    alice.bound(&room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
+    alice.bound(&cluster, &room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
     eventually("it takes messages again", || !is_full()).await;
 }
 
@@ -366,6 +398,6 @@ async fn what_expires_in_an_idle_shard_makes_room_on_full_disks() {
     };
     let _disks = SmallDisks::of(&cluster, 3);
     fill(&alice, &brief).await;
-    alice.bound(&brief, RoomRetention { max_age_ms: 1_000, ..RoomRetention::default() }).await;
-    until_stored(&alice, &other, 1).await;
+    alice.bound(&cluster, &brief, RoomRetention { max_age_ms: 1_000, ..RoomRetention::default() }).await;
+    until_stored(&cluster, &alice, &other, 1).await;
 }
