@@ -458,7 +458,7 @@ fn a_host_is_checked_with_another_that_answers() {
     let (udp, clocks) = check(&peer);
     other.kill().expect("a child");
     other.wait().expect("ended");
-    assert!(udp["found"].as_str().is_some_and(|found| found.contains("50 answered")), "{udp}");
+    assert!(udp["found"].as_str().is_some_and(|found| found.contains("of 1000 answered")), "{udp}");
     assert_eq!(clocks["verdict"], "good", "it is the same clock");
     let (udp, clocks) = check(&peer);
     assert!(udp["verdict"] == "bad" && clocks.is_null(), "{udp}");

@@ -2,20 +2,19 @@
 #![allow(clippy::disallowed_methods)] // Production only: clocks, files, sockets.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::io::{self, Write};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 use unibus_proto::input::address;
-use unibus_proto::limits::CLOCK_SKEW_MAX;
 
 use super::args::CheckHost;
-use crate::env::listen;
+
+mod link;
 
 /// Bytes of a measured write: a small batch of messages.
 const WRITE_BYTES: usize = 4 << 10;
@@ -46,20 +45,6 @@ const UNFIT: [(u64, &str); 4] = [
     (0x794c_7630, "an overlay: a container that is made anew loses all"),
 ];
 
-/// Datagrams to each peer. QUIC needs those of this size to pass (RFC 9000, section 14).
-const PINGS: u8 = 50;
-const PING_BYTES: usize = 1_200;
-const PING_PAUSE: Duration = Duration::from_millis(10);
-/// Time limit for the answer to a datagram.
-const PING_PATIENCE: Duration = Duration::from_millis(500);
-/// Round trip above which each publish is felt to wait for the network.
-const TRIP_GOOD: Duration = Duration::from_millis(20);
-/// Round trip above which followers take a leader for dead.
-const TRIP_BAD: Duration = Duration::from_millis(250);
-/// Beginnings of a datagram and of its answer, which is never longer: a forged sender gains nothing.
-const QUESTION: &[u8; 16] = b"unibus-check-q/1";
-const ANSWER: &[u8; 16] = b"unibus-check-a/1";
-
 /// The verdict on one property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -88,13 +73,13 @@ impl Found {
 /// Checks this machine, or answers the datagrams of another one that does.
 pub fn run(args: &CheckHost) -> Result<(), String> {
     if let Some(address) = args.listen {
-        return answer(address);
+        return link::answer(address);
     }
     let peers = args.peer.iter().map(|peer| resolve(peer)).collect::<Result<Vec<_>, _>>()?;
     let dir = existing(&args.data_dir);
     let mut all = vec![fsync(dir), disk(dir), memory(), files(), clock()];
     for (name, address) in peers {
-        all.extend(network(&name, address));
+        all.extend(link::check(&name, address));
     }
     let bad = all.iter().filter(|found| found.verdict == Verdict::Bad).count();
     if args.json {
@@ -223,122 +208,6 @@ fn clock() -> Found {
         _ => (Verdict::Warning, "not known: timedatectl does not answer here"),
     };
     Found::new("clock", verdict, found, expected)
-}
-
-/// The answers of a peer to a number of datagrams.
-#[derive(Default)]
-struct Answers {
-    trips: Vec<Duration>,
-    /// The peer's clock minus this one's in milliseconds, by the quickest answer.
-    ahead_ms: i64,
-}
-
-fn network(name: &str, peer: SocketAddr) -> Vec<Found> {
-    let expected = format!("answers to all datagrams of {PING_BYTES} bytes within {} ms", TRIP_GOOD.as_millis());
-    let Answers { mut trips, ahead_ms } = match ping(peer) {
-        Ok(answers) => answers,
-        Err(error) => return vec![Found::new("udp", Verdict::Bad, format!("{name}: {error}"), expected)],
-    };
-    trips.sort();
-    let Some(&median) = trips.get(trips.len() / 2) else {
-        let remedy = "run there: unibus-node check-host --listen; and let UDP pass in both directions";
-        return vec![Found::new("udp", Verdict::Bad, format!("{name}: no answer; {remedy}"), expected)];
-    };
-    let lost = usize::from(PINGS) - trips.len();
-    let of_loss = match lost {
-        0 => Verdict::Good,
-        lost if lost * 10 <= usize::from(PINGS) => Verdict::Warning,
-        _ => Verdict::Bad,
-    };
-    let verdict = of_loss.max(of_time(median, TRIP_GOOD, TRIP_BAD));
-    let found = format!("{name}: {} of {PINGS} answered, {} ms there and back", trips.len(), ms(median));
-    let apart = Duration::from_millis(ahead_ms.unsigned_abs());
-    let word = if ahead_ms < 0 { "behind" } else { "ahead" };
-    vec![
-        Found::new("udp", verdict, found, expected),
-        Found::new(
-            "clocks",
-            of_time(apart, CLOCK_SKEW_MAX / 2, CLOCK_SKEW_MAX),
-            format!("{name} is {} ms {word}", apart.as_millis()),
-            format!("at most {} ms apart", CLOCK_SKEW_MAX.as_millis() / 2),
-        ),
-    ]
-}
-
-fn ping(peer: SocketAddr) -> io::Result<Answers> {
-    let any: SocketAddr = if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect(peer)?;
-    let mut answers = Answers::default();
-    for number in 0..PINGS {
-        let mut question = [0; PING_BYTES];
-        question[..16].copy_from_slice(QUESTION);
-        question[16] = number;
-        let (sent, sent_ms) = (Instant::now(), now_ms());
-        if let Err(error) = socket.send(&question) {
-            // The answer to an earlier datagram: nothing listens there.
-            if error.kind() != ErrorKind::ConnectionRefused {
-                return Err(error);
-            }
-        }
-        if let Some(peer_ms) = answer_to(&socket, number, sent)? {
-            let trip = sent.elapsed();
-            if answers.trips.iter().all(|known| *known > trip) {
-                let middle = sent_ms + trip.as_millis() as i64 / 2;
-                answers.ahead_ms = peer_ms - middle;
-            }
-            answers.trips.push(trip);
-        } else if answers.trips.is_empty() && number >= 3 {
-            return Ok(answers);
-        }
-        sleep(PING_PAUSE);
-    }
-    Ok(answers)
-}
-
-/// Waits for the answer to a datagram, and passes over late ones. Returns the peer's clock in milliseconds.
-fn answer_to(socket: &UdpSocket, number: u8, sent: Instant) -> io::Result<Option<i64>> {
-    let mut buffer = [0; PING_BYTES];
-    loop {
-        let left = PING_PATIENCE.saturating_sub(sent.elapsed());
-        if left.is_zero() {
-            return Ok(None);
-        }
-        socket.set_read_timeout(Some(left))?;
-        match socket.recv(&mut buffer) {
-            Ok(PING_BYTES) if buffer.starts_with(ANSWER) && buffer[16] == number => {
-                let ms = buffer[17..25].try_into().expect("eight bytes");
-                return Ok(Some(i64::from_be_bytes(ms)));
-            }
-            Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(None),
-            Err(error) if [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind()) => return Ok(None),
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-/// Answers datagrams until the process is ended.
-fn answer(address: SocketAddr) -> Result<(), String> {
-    let failed = |error: io::Error| format!("--listen {address}: {error}; {}", listen::remedy(&error));
-    let socket = listen::udp(address).map_err(failed)?;
-    socket.set_nonblocking(false).map_err(failed)?;
-    let local = socket.local_addr().map_err(failed)?;
-    println!("answers at {local} until Ctrl-C; on the other host: unibus-node check-host --peer HOST:{}", local.port());
-    let mut buffer = [0; PING_BYTES + 1];
-    loop {
-        let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
-        if length == PING_BYTES && buffer.starts_with(QUESTION) {
-            buffer[..16].copy_from_slice(ANSWER);
-            buffer[17..25].copy_from_slice(&now_ms().to_be_bytes());
-            // An answer that cannot be sent is one that the other host counts as lost.
-            socket.send_to(&buffer[..PING_BYTES], from).ok();
-        }
-    }
-}
-
-fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
 }
 
 /// The verdict on a duration that should be short.
