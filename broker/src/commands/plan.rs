@@ -4,12 +4,13 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use unibus_proto::input::address;
 use unibus_proto::v1::NodeApplication;
 
 use super::args::{Admit, HostPlace, PlanArgs};
 use super::send;
 use crate::env::SystemRng;
-use crate::setup::plan::{self, Plan, Renewal, Tuning};
+use crate::setup::plan::{self, Plan, PlanNode, Renewal, Tuning};
 
 /// Makes or changes a plan, and then copies its folders if that is asked for.
 pub fn run(args: &PlanArgs) -> Result<(), String> {
@@ -62,6 +63,7 @@ fn write(args: &PlanArgs) -> Result<(), String> {
             node.client_address
         );
     }
+    tell_ports(&plan.nodes);
     if !args.send {
         eprintln!(
             "Each folder goes to its host as /etc/unibus; it holds private keys, and README.txt has the commands to run there.\n\
@@ -76,6 +78,15 @@ fn write(args: &PlanArgs) -> Result<(), String> {
         out.join("ca").display()
     );
     Ok(())
+}
+
+/// Says which ports the firewalls of these nodes must open.
+pub(super) fn tell_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
+    let port = |address: &str| address::split(address).map_or(0, |(_, port)| port);
+    eprintln!("Open these ports in the firewalls of the hosts and of their providers (README.txt has the rules):");
+    for PlanNode { name, peer_address, client_address, .. } in nodes {
+        eprintln!("  {name}: UDP {} for the other nodes, TCP {} for clients", port(peer_address), port(client_address));
+    }
 }
 
 /// The next steps after a step of a renewal: clients trust new authorities before these issue any certificate.
@@ -122,6 +133,8 @@ fn tell_added(plan: &Plan, folders: &[PathBuf]) -> Result<(), String> {
         let added = plan.nodes.iter().find(|node| node.name == name);
         let (id, peer) = added.map_or((0, ""), |node| (node.id.0, node.peer_address.as_str()));
         println!("cluster {}: node {id} added, peers {peer}, in {}", plan.cluster, folder.display());
+        tell_ports(added);
+        eprintln!("The other nodes' firewalls must let {name} reach their UDP ports too.");
         eprintln!(
             "The folder goes to its host as /etc/unibus (--send copies it); README.txt in it has the commands to run there.\n\
              The node asks to be taken in; then an admin runs one of:\n  \

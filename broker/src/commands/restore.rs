@@ -214,6 +214,7 @@ fn tell(restored: &Plan, args: &Restore) {
             node.client_address
         );
     }
+    super::plan::tell_ports(&restored.nodes);
     // Data in a place of the folder's own is not sent.
     let is_sent = restored.nodes.iter().all(|node| out.join(&node.name).join(plan::RESTORED).exists());
     let send =

@@ -18,7 +18,10 @@ const BACKLOG: i32 = 1_024;
 /// The remedy for an error when opening a listening address.
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrNotAvailable => "this host does not have that address: is this folder for another host?",
+        io::ErrorKind::AddrNotAvailable => {
+            "no interface of this host has that address: behind NAT, listen on 0.0.0.0 with the same port (a node: \
+             [listen] in node.toml); otherwise check that the address is meant for this host"
+        }
         io::ErrorKind::PermissionDenied => "choose a port above 1023, or allow this user the low ones",
         _ => "stop what listens there (this node?), or choose another port",
     }

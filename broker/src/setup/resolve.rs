@@ -18,8 +18,8 @@ use unibus_raft_store::identity::LOCK;
 use super::config::{self, AdminAccess, NodeFile, Quota};
 use super::plan::{Plan, STATE_ROOT};
 use super::renewal::{CertificateSource, Certificates};
-use crate::cluster::peer::quic::{QuicNet, QuicSettings};
-use crate::env::listen::{SOCKET_NAME, SOCKET_PATH_MAX};
+use crate::cluster::peer::quic::{QuicError, QuicNet, QuicSettings};
+use crate::env::listen::{self, SOCKET_NAME, SOCKET_PATH_MAX};
 use crate::env::telemetry::{self, LogFormat};
 
 /// Everything that a node starts with.
@@ -80,8 +80,10 @@ impl Resolved {
             groups: plan.groups(),
             initial_mtu: self.initial_mtu,
         };
-        let net = QuicNet::bind(settings)
-            .map_err(|error| format!("{error}; stop what listens there, or choose another port"))?;
+        let net = QuicNet::bind(settings).map_err(|error| match &error {
+            QuicError::Bind { cause, .. } => format!("{error}; {}", listen::remedy(cause)),
+            _ => error.to_string(),
+        })?;
         Ok((net, plan))
     }
 }

@@ -102,6 +102,29 @@ fn peers_may_have_an_address_of_their_own() {
 }
 
 #[test]
+fn a_host_behind_nat_needs_no_edit_and_is_told_its_ports() {
+    let planned = planned();
+    // An address for documentation (RFC 5737) is on no interface.
+    let host = Host::new("n4", "203.0.113.4");
+    plan::add_host(&host, None, &planned.out, &SystemRng::default(), &Tuning::default()).expect("added");
+    let (_, file) = load(&planned.out.join("n4"));
+    assert_eq!((&*file.listen.peer, &*file.listen.client), ("0.0.0.0:7401", "0.0.0.0:7400"));
+    let readme = fs::read_to_string(planned.out.join("n4/README.txt")).expect("there");
+    assert!(readme.contains("UDP 7401") && readme.contains("TCP 7400"), "{readme}");
+    assert_eq!(readme.matches("ufw allow proto udp").count(), file.cluster.node.len() - 1, "{readme}");
+}
+
+#[tokio::test]
+async fn an_address_on_no_interface_is_refused_with_the_remedy() {
+    let planned = planned();
+    let (path, mut file) = load(&planned.out.join("n1"));
+    file.listen.peer = "203.0.113.4:7401".into();
+    let resolved = resolve::resolve(&path, &file).unwrap_or_else(|problems| panic!("{problems:?}"));
+    let error = resolved.bind_peer_port().map(drop).expect_err("no such interface");
+    assert!(error.contains("behind NAT, listen on 0.0.0.0"), "{error}");
+}
+
+#[test]
 fn what_would_be_misread_is_found_before_the_start() {
     let planned = planned();
     let (path, file) = load(&planned.out.join("n1"));

@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -88,6 +88,9 @@ impl NewNode<'_> {
         let host = self.host;
         // If peers have an address of their own, that for clients may be one that a router forwards.
         let client = if host.peer_host.is_some() { ANY.into() } else { listened(&host.host) };
+        // An address on a private network is on an interface, and keeps the peer port off the other networks.
+        let private = host.peer_host.clone().filter(|peer_host| peer_host.parse::<IpAddr>().is_ok());
+        let peer = private.unwrap_or_else(|| listened(host.for_peers()));
         NodeFile {
             node_id: self.node.id.0,
             name: host.name.clone(),
@@ -97,7 +100,7 @@ impl NewNode<'_> {
             log: None,
             log_format: None,
             listen: Listen {
-                peer: address::join(&listened(host.for_peers()), host.peer_port),
+                peer: address::join(&peer, host.peer_port),
                 client: address::join(&client, host.client_port),
                 admin: address::join("127.0.0.1", host.admin_port),
             },
@@ -156,18 +159,42 @@ impl NewNode<'_> {
              install -m 644 {INSTALLED}/unibus-node.service /etc/systemd/system/\n  \
              systemctl enable --now unibus-node\n\n\
              All of it belongs to root. The node can change its certificates and its data, nothing else.\n\
-             curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\n{then}",
-            self.plan.cluster
+             curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\n{}\n{then}",
+            self.plan.cluster,
+            self.firewall()
+        )
+    }
+
+    /// The part of the instructions about ports.
+    fn firewall(&self) -> String {
+        let Host { peer_port, client_port, admin_port, .. } = self.host;
+        let others = self.plan.nodes.iter().filter(|node| node.id != self.node.id);
+        let rule = |node: &PlanNode| {
+            let (host, _) = address::split(&node.peer_address)?;
+            // Firewalls take no names.
+            let from = if host.parse::<IpAddr>().is_ok() { host.into() } else { format!("ADDRESS_OF_{host}") };
+            Some(format!("  ufw allow proto udp from {from} to any port {peer_port}    # {}\n", node.name))
+        };
+        let rules: String = others.filter_map(rule).collect();
+        format!(
+            "Ports, for the firewalls of the host and of its provider:\n  \
+             UDP {peer_port}  open to the other nodes (QUIC); their firewalls must let this host in as well\n  \
+             TCP {client_port}  open to clients, and to hosts that join (gRPC over TLS)\n  \
+             TCP {admin_port}  stays closed: health and metrics, on 127.0.0.1 only\n\
+             For example, with ufw:\n{rules}  ufw allow {client_port}/tcp\n\
+             In [listen] of node.toml, 0.0.0.0 and [::] mean all interfaces, which also works behind 1:1 NAT.\n"
         )
     }
 }
 
-/// The listening address of a host that is reached under this name or address.
+/// The listening address of a host that is reached under this name or address. Behind 1:1 NAT that address is
+/// on no interface, and the plan cannot tell, so the node listens on all of them.
 fn listened(host: &str) -> String {
     match host.parse::<IpAddr>() {
-        Ok(address) => address.to_string(),
+        Ok(address) if address.is_loopback() => address.to_string(),
+        Ok(IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.to_string(),
         Err(_) if host == "localhost" => "127.0.0.1".into(),
-        Err(_) => ANY.into(),
+        _ => ANY.into(),
     }
 }
 
