@@ -217,8 +217,8 @@ pub struct Join {
     /// The token's file, - for standard input
     #[arg(id = "file", value_name = "FILE")]
     pub token: PathBuf,
-    /// DNS name or IP address at which the other nodes reach this host [default: the address from which it reaches
-    /// them]
+    /// DNS name or IP address at which the other nodes reach this host; behind NAT, its public address [default: the
+    /// address from which it reaches them]
     #[arg(long)]
     pub host: Option<String>,
     /// Folder for its configuration, keys and certificates
@@ -298,7 +298,8 @@ impl Question {
 
 /// Arguments of `check-host`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code 1 if something is not good enough. Nothing is left behind.
+#[command(after_help = "Exit code 1 if something is not good enough. Nothing is left behind. A link may have a \
+                  round trip of up to 300 ms, and lose up to 1 % of its packets in each direction.
 
 Examples:
   unibus-node check-host --listen                     on one host, until Ctrl-C

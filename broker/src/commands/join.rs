@@ -2,12 +2,15 @@
 //! signs them, and the nodes relay the letters between the two.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
-use std::net::TcpStream;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use ed25519_dalek::SigningKey;
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use prost::Message;
 use rcgen::KeyPair;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
@@ -25,8 +28,9 @@ use crate::setup::{certs, config, tls};
 
 /// Pause between two requests.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Time limit for a node's answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Time limit for a node's answer: three round trips of 300 ms, and the 3 s that TCP needs for two lost packets
+/// of its handshake, with a margin.
+const PATIENCE: Duration = Duration::from_secs(6);
 /// Time without a sign of its maker after which a token counts as expired.
 const UNATTENDED_MAX: Duration = Duration::from_secs(30);
 /// The files that the token's maker may send, in this order: the configuration comes last and completes the folder.
@@ -62,7 +66,7 @@ fn read_token(path: &Path) -> Result<JoinToken, String> {
         return JoinToken::from_line(&tls::read_private_text(path).map_err(|error| error.to_string())?);
     }
     // A mail program may have wrapped the line, which ends with a brace.
-    let token = text::read_lines(std::io::stdin().lock(), |text| text.trim_end().ends_with('}'));
+    let token = text::read_lines(io::stdin().lock(), |text| text.trim_end().ends_with('}'));
     JoinToken::from_line(&token.map_err(|error| format!("read the token from standard input: {error}"))?)
 }
 
@@ -125,12 +129,39 @@ impl Keys {
 fn own_address(nodes: &[String]) -> Result<String, String> {
     let mut problems = Vec::new();
     for node in nodes {
-        match TcpStream::connect(node).and_then(|stream| stream.local_addr()) {
-            Ok(address) => return Ok(address.ip().to_string()),
+        match route_to(node) {
+            Ok((own, other)) => {
+                if is_private(own) && !is_private(other) {
+                    eprintln!(
+                        "warning: this host has the private address {own}, and the cluster a public one; behind NAT, \
+                         join with --host PUBLIC_ADDRESS, or the other nodes cannot reach it"
+                    );
+                }
+                return Ok(own.to_string());
+            }
             Err(error) => problems.push(format!("{node}: {error}")),
         }
     }
-    Err(format!("join: none of the cluster's nodes can be reached: {}", problems.join("; ")))
+    Err(format!("join: none of the cluster's nodes can be reached over TCP: {}", problems.join("; ")))
+}
+
+/// The addresses of this host and of a node, in a connection to that node.
+fn route_to(node: &str) -> io::Result<(IpAddr, IpAddr)> {
+    let mut failure = io::Error::other("the name has no address");
+    for address in node.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, PATIENCE) {
+            Ok(stream) => return Ok((stream.local_addr()?.ip(), address.ip())),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
 }
 
 /// Asks all nodes repeatedly, until the one that the token's maker uses has the answer.
@@ -138,28 +169,30 @@ async fn ask(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdm
     let request = EnrollRequest { token_id: token.id.to_vec().into(), application: Some(token.write(application)) };
     let nodes: Result<Vec<_>, String> = token.nodes.iter().map(|node| Ok((node, client(token, node)?))).collect();
     let nodes = nodes?;
+    let ask = async |at: usize, pause| {
+        tokio::time::sleep(pause).await;
+        (at, nodes[at].1.clone().enroll(request.clone()).await)
+    };
+    // Each node is asked at its own pace, so that a silent one does not delay the others.
+    let mut answers: FuturesUnordered<_> = (0..nodes.len()).map(|at| ask(at, Duration::ZERO)).collect();
     let mut attended = Instant::now();
-    loop {
-        let asked = nodes.iter().map(|(_, client)| {
-            let (mut client, request) = (client.clone(), request.clone());
-            async move { client.enroll(request).await }
-        });
-        let mut problems = Vec::new();
-        for ((node, _), answer) in nodes.iter().zip(join_all(asked).await) {
-            match answer.map(|answer| answer.into_inner().admission) {
-                Ok(None) => attended = Instant::now(),
-                Ok(Some(letter)) => match token.read(&letter) {
-                    Some(admission) => return Ok(admission),
-                    None => problems.push(format!("{node}: it gave an answer that the token's maker did not write")),
-                },
-                Err(status) => problems.push(format!("{node}: {}", status.message())),
-            }
+    let mut problems = BTreeMap::new();
+    while let Some((at, answer)) = answers.next().await {
+        match answer.map(|answer| answer.into_inner().admission) {
+            Ok(None) => attended = Instant::now(),
+            Ok(Some(letter)) => match token.read(&letter) {
+                Some(admission) => return Ok(admission),
+                None => drop(problems.insert(at, "it gave an answer that the token's maker did not write".to_owned())),
+            },
+            Err(status) => drop(problems.insert(at, status.message().to_owned())),
         }
         if attended.elapsed() > UNATTENDED_MAX {
-            return Err(format!("join: {}", problems.join("; ")));
+            break;
         }
-        tokio::time::sleep(PAUSE).await;
+        answers.push(ask(at, PAUSE));
     }
+    let problems: Vec<_> = problems.iter().map(|(at, why)| format!("{}: {why}", nodes[*at].0)).collect();
+    Err(format!("join: {}", problems.join("; ")))
 }
 
 fn client(token: &JoinToken, node: &str) -> Result<EnrollmentServiceClient<Channel>, String> {

@@ -19,8 +19,10 @@ use crate::env::ProductionEnv;
 use crate::setup::plan::Host;
 use crate::setup::resolve::Resolved;
 
-/// Time within which a running node answers.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// Time within which a running node answers, even if it is 300 ms away and several packets of the handshake are lost.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(8);
+/// Keeps a dial that fails at once, such as one to an unknown name, from spinning.
+const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 /// Time limit for the node to go on alone. It elects itself within a second, and then applies entries that no
 /// majority had confirmed.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -125,8 +127,14 @@ async fn look(env: &ProductionEnv, identity: Identity, config: &StoreConfig) -> 
 async fn answering(net: &QuicNet, others: &[PlannedNode]) -> Vec<String> {
     net.set_peers(others.iter().map(|node| (NodeId(node.node_id), node.peer_address.clone())).collect());
     let asked = others.iter().map(async |node| {
-        let connected = tokio::time::timeout(ANSWERS_WITHIN, net.connect(NodeId(node.node_id), Lane::Control)).await;
-        matches!(connected, Ok(Ok(_))).then(|| format!("{} ({})", node.name, node.peer_address))
+        // One failed dial does not show that a node is lost.
+        let connect = async {
+            while net.connect(NodeId(node.node_id), Lane::Control).await.is_err() {
+                tokio::time::sleep(REDIAL_PAUSE).await;
+            }
+        };
+        let connected = tokio::time::timeout(ANSWERS_WITHIN, connect).await;
+        connected.is_ok().then(|| format!("{} ({})", node.name, node.peer_address))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }

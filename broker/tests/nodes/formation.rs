@@ -48,12 +48,14 @@ fn a_node_that_waits_says_for_what() {
     let second = cluster.start(2);
     until("node 2 names the initializer", || {
         let reasons = second.node.not_ready().join("");
-        if reasons.contains("n1 (node 1") { Ok(()) } else { Err(reasons) }
+        let is_plain = reasons.contains("n2 and n1 cannot reach each other on UDP");
+        if is_plain && reasons.contains("n1 (node 1") { Ok(()) } else { Err(reasons) }
     });
     let first = cluster.start(1);
     until("node 1 names node 3", || {
         let reasons = first.node.not_ready().join("");
-        if reasons.contains("n3 (node 3") && !reasons.contains("n2") { Ok(()) } else { Err(reasons) }
+        let is_plain = reasons.contains("n1 and n3 cannot reach each other on UDP");
+        if is_plain && reasons.contains("n3 (node 3") && !reasons.contains("n2") { Ok(()) } else { Err(reasons) }
     });
 }
 

@@ -75,7 +75,7 @@ impl<E: Env> Formation<E> {
                     return Err(FormationError::Refused { node: self.identity.node, by: peer, why });
                 }
                 Ok((_, why, _)) => drop(said.insert(peer, why)),
-                Err(why) => drop(said.insert(peer, format!("{}: {why}", self.describe(peer)))),
+                Err(why) => drop(said.insert(peer, self.explain(peer, &why))),
             }
             let distinct: BTreeSet<&str> = said.values().map(String::as_str).collect();
             self.wait_for(Some(distinct.into_iter().collect::<Vec<_>>().join("; ")));
@@ -97,7 +97,13 @@ impl<E: Env> Formation<E> {
             if moved == groups.len() {
                 return;
             }
-            self.wait_for(Some(format!("the groups to catch up: this node votes in {moved} of {}", groups.len())));
+            let mut what = format!("the groups to catch up: this node votes in {moved} of {}", groups.len());
+            if let Some(own) = self.plan.node(self.identity.node)
+                && !groups.iter().any(Group::is_initialized)
+            {
+                what += &format!("; the other nodes must reach {} over UDP at {}", own.name, own.peer_address);
+            }
+            self.wait_for(Some(what));
             sleep::<E>(PAUSE).await;
         }
     }

@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::Mutex;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
+use unibus_proto::input::address;
 use unibus_proto::log::{ClusterInit, proposal::Command};
 use unibus_proto::peer::formation_response::State;
 use unibus_proto::peer::{FormationRequest, FormationResponse, FormationStream, stream_open::Purpose};
@@ -24,6 +25,7 @@ use unibus_raft_store::stream::{SETTINGS, open_stream};
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Group, Identity};
 
+use crate::cluster::members::join::ASK_PATIENCE;
 use crate::setup::plan::Plan;
 use crate::shard::Shards;
 
@@ -32,8 +34,8 @@ mod serve;
 
 /// Pause between two rounds of requests, and between two checks for completion.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A node that does not answer within this time is asked again in the next round.
-const ASK_PATIENCE: Duration = Duration::from_secs(3);
+/// Words by which the network reports a silent peer, as opposed to a wrong certificate or an unknown name.
+const SILENCE: [&str; 3] = ["no answer", "did not answer", "timed out"];
 
 /// The reason why this node takes no part.
 #[derive(Debug, thiserror::Error)]
@@ -142,7 +144,9 @@ impl<E: Env> Formation<E> {
         let own = Promise { plan_hash: self.plan.hash(), initializer: self.identity.directory, formed: None };
         if self.promise().is_none() {
             // The initializer's disk may have been wiped, and its cluster formed long ago.
-            self.refuse_if_formed().await?;
+            if let Some(why) = self.refuse_if_formed().await? {
+                self.wait_for(Some(format!("the other nodes of the plan, but {why}")));
+            }
             self.save(own.clone()).await?;
         }
         loop {
@@ -154,7 +158,7 @@ impl<E: Env> Formation<E> {
                 match answer.and_then(|answer| read_promise(&answer)) {
                     Ok(Said::Promised(directory)) => drop(members.insert(peer, directory)),
                     Ok(Said::Formed) => return Err(self.not_ours(peer)),
-                    Ok(Said::Refused(why)) | Err(why) => missing.push(format!("{}: {why}", self.describe(peer))),
+                    Ok(Said::Refused(why)) | Err(why) => missing.push(self.explain(peer, &why)),
                 }
             }
             if missing.is_empty() {
@@ -245,19 +249,23 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Fails when a cluster has formed without this node; returns the refusal of a peer with other settings, if there
-    /// is one.
+    /// Fails when a cluster has formed without this node. Returns an obstacle, if there is one: the refusal of a peer
+    /// with other settings, or else silence between the initializer and another node.
     async fn refuse_if_formed(&self) -> Result<Option<String>, FormationError> {
         let mut refused = None;
+        let mut silent = None;
         for (peer, answer) in self.ask_all(Bytes::new()).await {
             match answer.and_then(|answer| read_promise(&answer)) {
                 // During the requests, this node may have promised itself to a peer and become a member.
                 Ok(Said::Formed) if self.promise().is_none() => return Err(self.not_ours(peer)),
                 Err(why) if why.contains(SETTINGS) => drop(refused.get_or_insert(why)),
+                Err(why) if self.initializes() || peer == self.plan.initializer() => {
+                    silent = silent.or_else(|| self.explain_silence(peer, &why));
+                }
                 _ => {}
             }
         }
-        Ok(refused)
+        Ok(refused.or(silent))
     }
 
     async fn ask_all(&self, initializer: Bytes) -> Vec<(NodeId, Result<FormationResponse, String>)> {
@@ -314,6 +322,30 @@ impl<E: Env> Formation<E> {
             Some(planned) => format!("{} (node {node} at {})", planned.name, planned.peer_address),
             None => format!("node {node}"),
         }
+    }
+
+    /// Describes a peer and the reason why a request to it failed.
+    fn explain(&self, peer: NodeId, why: &str) -> String {
+        format!("{}: {}", self.describe(peer), self.explain_silence(peer, why).as_deref().unwrap_or(why))
+    }
+
+    /// Names the two nodes, their ports and the remedy, if a request failed because nothing came back.
+    fn explain_silence(&self, peer: NodeId, why: &str) -> Option<String> {
+        if !SILENCE.iter().any(|words| why.contains(words)) {
+            return None;
+        }
+        let (own, own_port) = self.name_and_port(self.identity.node)?;
+        let (other, port) = self.name_and_port(peer)?;
+        let ports = if own_port == port { port.to_string() } else { format!("{own_port} and {port}") };
+        Some(format!(
+            "{own} and {other} cannot reach each other on UDP {ports} (start {other} if it is not running, or else \
+             check the firewalls of both hosts)"
+        ))
+    }
+
+    fn name_and_port(&self, node: NodeId) -> Option<(&str, u16)> {
+        let planned = self.plan.node(node)?;
+        Some((&planned.name, address::split(&planned.peer_address)?.1))
     }
 
     fn not_ours(&self, formed_by: NodeId) -> FormationError {

@@ -22,10 +22,11 @@ use super::{Members, directory_of, id_of, removed_text, state};
 
 /// Most nodes that may ask at the same time; more is a mistake in a script.
 const ASKERS_MAX: usize = 16;
-/// A node that has not asked again within this time is forgotten.
-const ASKED_LATELY: Duration = Duration::from_secs(5);
-/// A member that does not answer within this time is asked again in the next round.
-const ASK_PATIENCE: Duration = Duration::from_secs(3);
+/// A node that has not asked again within this time is forgotten. It outlasts one request that times out.
+const ASKED_LATELY: Duration = ASK_PATIENCE.saturating_add(Duration::from_secs(2));
+/// A node that does not answer within this time is asked again. At 300 ms, this allows for the four round trips of a
+/// first request, and for several lost packets at a second each.
+pub(crate) const ASK_PATIENCE: Duration = Duration::from_secs(6);
 /// Requests on one stream: a node asks once on each.
 const REQUESTS_MAX: usize = 16;
 
