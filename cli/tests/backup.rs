@@ -53,8 +53,6 @@ fn has_everything(kept: &Path) {
     assert_eq!(dev.read("c.secret"), numbers(1, 30), "sealed messages, with the keys of the recovery key");
     assert_eq!(dev.read("c.short"), numbers(91, 100), "what retention had left");
     assert_eq!(dev.ok("unibusctl consume c.plain jobs --count 1 --raw"), "41\n", "the consumer goes on");
-    let again = dev.sh("seq 1 200 | unibusctl pub c.plain --lines --producer seqs");
-    assert!(String::from_utf8_lossy(&again.stderr).contains("0 stored now, 200 known already"), "{again:?}");
     assert_eq!(dev.ok("unibusctl room list | cut -f1"), "c.plain\nc.secret\nc.short\n", "the removed room stays away");
     assert_eq!(dev.ok("unibusctl user list | cut -f1-3"), "admin\tadmin\tactive\nbob\tmember\tactive\n");
     assert_eq!(dev.ok("unibusctl grant list bob"), "bob\tpublish\tagent.bob.*\n");
@@ -185,4 +183,19 @@ fn backups_of_earlier_releases_are_restored() {
     let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
     releases.iter().for_each(|kept| has_everything(kept));
+}
+
+/// A producer's name is remembered for a day, so the backup of an earlier release cannot show this.
+#[test]
+fn a_named_producer_stores_nothing_twice_after_a_restore() {
+    let publish = "seq 1 200 | unibusctl pub c.plain --lines --producer seqs";
+    let lost = Dev::start();
+    lost.ok(&format!("unibusctl room create c.plain --plaintext && {publish}"));
+    lost.ok("unibusctl backup create - > backup.tar && cp */admin.identity .");
+    let home = lost.home.clone();
+    drop(lost);
+
+    let again = restored(home.path()).sh(publish);
+
+    assert!(String::from_utf8_lossy(&again.stderr).contains("0 stored now, 200 known already"), "{again:?}");
 }
