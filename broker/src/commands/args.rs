@@ -52,16 +52,16 @@ pub enum Command {
     CheckHost(CheckHost),
     /// Run a node
     Run(Run),
-    /// Ask the node on this host whether it lives and is ready, or for its metrics
+    /// Query the liveness, readiness or metrics of the node on this host
     Probe(Probe),
     /// Add this host to an existing cluster, with a join token, and run the node
     Join(Join),
     /// Sign the application of a host with a join token
     #[command(hide = true)]
     Admit(Admit),
-    /// Continue without the other nodes, when they are lost for good and no majority is left
+    /// Turn this node into a cluster of its own, after a majority of the nodes is permanently lost
     Recover(Recover),
-    /// Make the folders of new hosts that continue from a backup
+    /// Restore a backup: create a folder with configuration and data for each new host
     Restore(Restore),
     /// Manage admins through the local socket of a node that runs on this host
     #[command(subcommand)]
@@ -107,7 +107,7 @@ pub struct AdminAdd {
     /// The configuration of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
-    /// The admin's public card, made by `unibusctl identity new`
+    /// The admin's public key file, written by `unibusctl identity new`
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,
 }
@@ -129,8 +129,8 @@ pub struct Dev {
 /// Arguments of `plan`.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// The list of hosts. If it has more `[[node]]` than an existing plan, the new ones are added; if it has the
-    /// same, nothing is changed. A list that changes or lacks a node of the plan is refused
+    /// The list of hosts (cluster.toml). With an existing plan, additional `[[node]]` entries are added to it; changed
+    /// or missing entries are refused
     #[arg(required_unless_present_any = ["add", "renew", "send"])]
     pub cluster: Option<PathBuf>,
     /// The plan's folder: a new one, or an existing plan to add nodes to; never overwritten
@@ -149,11 +149,11 @@ pub struct PlanArgs {
     /// With --add: the node that the new one replaces
     #[arg(long, value_name = "NAME", requires = "add")]
     pub replaces: Option<String>,
-    /// Copy each folder to its host as /etc/unibus, over ssh as root or a user with sudo. Shows first what is copied,
-    /// and asks. A host that has its folder, or is another node, is left as it is
+    /// Copy each folder to /etc/unibus on its host, over ssh as root or a user with sudo. Asks for confirmation first,
+    /// and skips hosts that are already set up as a node
     #[arg(long, conflicts_with = "renew")]
     pub send: bool,
-    /// With --send: copy without a question
+    /// With --send: do not ask for confirmation
     #[arg(long, requires = "send")]
     pub yes: bool,
     #[allow(missing_docs)]
@@ -184,7 +184,7 @@ pub struct HostPlace {
     /// TCP port of the admin listener, on loopback
     #[arg(long, value_name = "PORT")]
     pub admin_port: Option<u16>,
-    /// Its data directory
+    /// The new node's data directory
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }
@@ -266,7 +266,7 @@ Example:
   sudo unibus-node probe readyz --config /etc/unibus/node.toml"
 )]
 pub struct Probe {
-    /// The question
+    /// The endpoint to query
     #[arg(value_enum)]
     pub what: Question,
     /// The configuration of the node on this host
@@ -305,7 +305,7 @@ Examples:
   unibus-node check-host --listen                     on one host, until Ctrl-C
   unibus-node check-host --peer 10.0.0.1:7401         on the others")]
 pub struct CheckHost {
-    /// The node's data directory, on whose disk 4 KiB writes are fsynced; it need not exist yet
+    /// The future data directory, whose disk is tested for fsync latency; it need not exist yet
     #[arg(long, value_name = "DIR", default_value = "/var/lib/unibus")]
     pub data_dir: PathBuf,
     /// Another host, which runs `check-host --listen`; repeat it for more
@@ -323,11 +323,11 @@ pub struct CheckHost {
 #[derive(Debug, Args)]
 #[command(after_help = "For emergencies: a majority of the hosts is lost, such as two of three, with their disks. \
                   Entries that only they had are lost too. The node on this host must be stopped. Without \
-                  --others-are-lost nothing is changed.
+                  --others-are-lost nothing is changed. Run it as the node's user, who must own the files that it writes.
 
 Examples:
-  sudo unibus-node recover --config /etc/unibus/node.toml
-  sudo unibus-node recover --config /etc/unibus/node.toml --others-are-lost")]
+  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml
+  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml --others-are-lost")]
 pub struct Recover {
     /// The configuration of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
@@ -344,7 +344,7 @@ pub struct Recover {
                   after the backup is lost.
 
 Examples:
-  unibus-node restore /mnt/backup/unibus --dry-run   what it has, until when
+  unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
   unibus-node restore /mnt/backup/unibus --hosts cluster.toml --ca old-plan/ca
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
@@ -363,7 +363,7 @@ pub struct Restore {
     /// The backup, as `unibusctl backup list` names it [default: the newest]
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
-    /// Only say what the backup has
+    /// Show the backup's time and contents, and write nothing
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -389,7 +389,7 @@ pub struct Run {
     /// Log filter, e.g. "info" or "unibus_broker=debug"
     #[arg(long)]
     pub log: Option<String>,
-    /// "text" or "json"
+    /// Log format: "text" or "json"
     #[arg(long)]
     pub log_format: Option<String>,
     /// Shut down when standard input ends, so that the nodes of `dev` never outlive it

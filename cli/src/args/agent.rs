@@ -10,9 +10,9 @@ use unibus_proto::id::Handle;
 pub enum AgentCommand {
     /// Creates an agent: identity, user, rooms, rights, inbox and profile in one step
     ///
-    /// You are its owner, and need the admin role of the cluster. Its rooms are agent.NAME.in for tasks,
-    /// agent.NAME.out for its announcements, and agent.NAME.live for its presence. Every member of the cluster may
-    /// write to the first and read the second. The same command finishes an interrupted run.
+    /// You need the cluster's admin role, and become the agent's owner. The agent gets three plaintext rooms:
+    /// agent.NAME.in for tasks, agent.NAME.out for its announcements, and agent.NAME.live to show that it is running.
+    /// Every user may publish to the first and read the second. If the command is interrupted, run it again.
     #[command(
         before_help = "Examples:
   unibusctl agent new scout
@@ -26,7 +26,7 @@ pub enum AgentCommand {
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },
-    /// Lists the agents, their presence, and the time of each one's last announcement
+    /// Lists the agents, whether each is running, and when it last published an announcement
     #[command(
         before_help = "Examples:\n  unibusctl agent list\n  unibusctl agent list --json",
         after_help = "Next: unibusctl pub agent.NAME.in TEXT"

@@ -32,7 +32,7 @@ pub enum BackupCommand {
         after_help = "Next: unibus-node restore DIR --hosts cluster.toml --dry-run"
     )]
     Verify {
-        /// The folder; `-` reads what `create -` wrote
+        /// The backup folder; `-` reads the archive of `backup create -` from standard input
         dir: PathBuf,
         /// The backup, as `backup list` names it; by default the newest
         name: Option<String>,
@@ -41,11 +41,13 @@ pub enum BackupCommand {
 
 /// Backs up the whole cluster to a folder or a pipe while it runs
 ///
-/// Everything that was acknowledged before the command began is in the backup: messages, rooms, members, users, grants
-/// and consumers. Encrypted rooms stay encrypted; plaintext ones can be read by whoever has the folder. Files that it has
-/// already are verified, and not fetched again. After an interruption the same command goes on. `-` writes one tar
-/// archive to standard output; unpacked it is such a folder. Needs the admin role or the right to
-/// back up: unibusctl grant add USER backup '>'.
+/// The backup holds everything that was acknowledged before the command started: messages, rooms, members, users,
+/// grants and consumers. Encrypted rooms stay encrypted; anyone with the folder can read the plaintext rooms.
+///
+/// Backups are incremental: files that are already in the folder are verified instead of downloaded. If the command is
+/// interrupted, run it again to continue. With `-` it writes a tar archive of such a folder to standard output.
+///
+/// You need the admin role or the backup right: unibusctl grant add USER backup '>'.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -58,10 +60,10 @@ pub enum BackupCommand {
 pub struct BackupCreateArgs {
     /// The folder, which is created if it is missing, or `-` for standard output
     pub dir: PathBuf,
-    /// Bytes to fetch per second, such as 100MiB
+    /// Maximum download rate in bytes per second, such as 100MiB
     ///
-    /// By default 32 MiB while the cluster stores messages, so that publishers hardly notice, and else as many as
-    /// possible.
+    /// The default is 32 MiB per second while the cluster is storing messages, so that publishers are not slowed down.
+    /// An idle cluster is backed up at full speed.
     #[arg(long, value_name = "SIZE", value_parser = parse::retain_bytes)]
     pub rate: Option<u64>,
     #[command(flatten)]
@@ -71,31 +73,32 @@ pub struct BackupCreateArgs {
 /// Rules for the backups of a folder: afterwards, those that no rule keeps are removed. Without a rule all stay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct KeepArgs {
-    /// Afterwards remove all but the newest N backups, those that you have renamed, and those that the options below keep
+    /// Keep the newest N backups. Backups that no --keep option selects are deleted, unless you have renamed them
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroUsize>,
-    /// Keep the newest backup of each of the last N hours that have one, in UTC; remove what no such option keeps
+    /// Keep one backup per hour (UTC), for the last N hours that have a backup
     #[arg(long, value_name = "N")]
     pub keep_hourly: Option<NonZeroUsize>,
-    /// The same for days
+    /// Keep one backup per day, for the last N days that have a backup
     #[arg(long, value_name = "N")]
     pub keep_daily: Option<NonZeroUsize>,
-    /// The same for weeks, which begin on Mondays
+    /// Keep one backup per week (Monday to Sunday), for the last N weeks that have a backup
     #[arg(long, value_name = "N")]
     pub keep_weekly: Option<NonZeroUsize>,
-    /// The same for months
+    /// Keep one backup per month, for the last N months that have a backup
     #[arg(long, value_name = "N")]
     pub keep_monthly: Option<NonZeroUsize>,
 }
 
 /// Publishes one room of a backup to a new room of the running cluster
 ///
-/// For messages that were purged or removed by mistake. The backup is verified first. The new room has the messages in
-/// their order, with their headers, and the files of `blob put`. You are their author now, and the time is today's; the
-/// headers unibus-restored-user, -time and -from name the earlier author, time and place. Members, retention, consumers
-/// and messages with a time to live are not taken over, and sequences begin anew. After an interruption the same
-/// command goes on for a day, and stores nothing twice. An encrypted room is opened and sealed again on this device,
-/// which must be able to read all of it, and the room must still exist.
+/// Use it to recover messages that were deleted by mistake. The backup is verified first. The new room gets the
+/// messages in their original order, with their headers and files, under new sequence numbers. You become their author;
+/// the headers unibus-restored-user, -time and -from record the original author, time and position.
+///
+/// Members, retention, consumers and messages with a time to live are not copied. An encrypted room must still exist,
+/// and this device must be able to decrypt all of its messages. If the command is interrupted, run it again within a
+/// day: nothing is stored twice.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -106,7 +109,7 @@ pub struct KeepArgs {
 pub struct BackupExtractArgs {
     /// The folder of the backup
     pub dir: PathBuf,
-    /// The room, by the subject that it had
+    /// Subject of the room in the backup
     pub room: Subject,
     /// The new room, which is created
     #[arg(long = "as", value_name = "ROOM")]

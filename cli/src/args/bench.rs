@@ -86,7 +86,7 @@ pub struct BenchLoad {
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
     pub size: usize,
 
-    /// Rooms, among which the publishers are distributed
+    /// Number of rooms to spread the publishers over
     #[arg(long, value_name = "ROOMS", default_value_t = 1, conflicts_with = "room", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub rooms: u32,
 
@@ -145,7 +145,7 @@ pub struct BenchLatencyArgs {
     #[arg(long, value_name = "N/s", default_value = "1000", value_parser = parse::rate)]
     pub rate: NonZeroU32,
 
-    /// Publishers, which take turns
+    /// Number of publishers, used round-robin
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
@@ -154,7 +154,7 @@ pub struct BenchLatencyArgs {
     pub load: BenchLoad,
 }
 
-/// Measures the time of a message from its publisher to a subscriber on another node
+/// Measures the latency from a publisher to a subscriber on another node
 ///
 /// The publisher uses the leader of the room's shard, each subscriber another node, with up to 48 per node and a
 /// connection for each. Latency is measured from the moment that a message was due.
@@ -174,11 +174,11 @@ pub struct BenchE2eArgs {
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = stamped_size)]
     pub size: usize,
 
-    /// Publishers, which take turns
+    /// Number of publishers, used round-robin
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
-    /// Subscribers
+    /// Number of subscribers
     #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub subscribers: u32,
 
@@ -230,7 +230,7 @@ pub struct BenchReplayArgs {
     after_help = "Next: unibusctl bench replay"
 )]
 pub struct BenchFanoutArgs {
-    /// Subscribers
+    /// Number of subscribers
     #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub subscribers: u32,
 
@@ -246,11 +246,11 @@ pub struct BenchFanoutArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=PRODUCER_WINDOW as i64))]
     pub in_flight: u32,
 
-    /// Rooms, among which the publishers are distributed; each subscriber reads them all
+    /// Number of rooms to spread the publishers over; each subscriber reads all of them
     #[arg(long, value_name = "ROOMS", default_value_t = 1, conflicts_with = "room", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub rooms: u32,
 
-    /// Largest lead of the publishers over the slowest subscriber, in messages
+    /// Maximum number of messages by which the publishers may be ahead of the slowest subscriber
     #[arg(long, value_name = "MESSAGES", default_value_t = 8_192, value_parser = clap::value_parser!(u64).range(1..))]
     pub ahead: u64,
 

@@ -2,12 +2,12 @@
 
 use super::BenchEarlier;
 
-/// Measures encrypted rooms: sealing, opening, and sending a new key to many devices
+/// Measures encrypted rooms: encryption, decryption, and sending a new key to many devices
 ///
-/// Creates a room with --devices devices of other users, sends a message to all of them (which takes a one-time key
-/// of each), publishes 500 messages one at a time, changes the room's policy, which ends its keys, and sends another
-/// message. Then it publishes --messages messages and reads them back. CPU time is that of this program. Nothing
-/// removes the users and the room again: use a cluster that you can throw away.
+/// Creates a room whose other members have --devices devices, and measures in turn: the first message, which sends a
+/// key to every device; 500 messages, one at a time; the first message after a key rotation; and publishing and reading
+/// --messages messages. CPU times are those of this program. The users and the room are not removed afterwards, so use
+/// a test cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -21,7 +21,7 @@ pub struct BenchSealArgs {
     #[arg(long, value_name = "DEVICES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub devices: u64,
 
-    /// Messages to seal and open
+    /// Number of messages to encrypt and decrypt
     #[arg(long, value_name = "MESSAGES", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub messages: u64,
 

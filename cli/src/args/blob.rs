@@ -12,8 +12,8 @@ use crate::parse::{self, MessagePlace};
 pub enum BlobCommand {
     /// Stores a file of any size in a room, and prints its id
     ///
-    /// The file is sealed on this machine with a key of its own, which only the members of an encrypted room get. It
-    /// stays as long as the room keeps its messages; each 256 KiB of it count as one of them.
+    /// The file is encrypted on this machine with its own key, which everyone who can read the room receives. The
+    /// room's retention applies to the file, and every 256 KiB count as one message.
     #[command(
         before_help = "Examples:
   unibusctl blob put team.secrets report.pdf
@@ -42,8 +42,8 @@ pub enum BlobCommand {
         /// Id of the file, as `blob put` and `sub` print it
         #[arg(value_name = "ID", value_parser = parse::message_place)]
         id: MessagePlace,
-        /// Output file; by default the file's own name in this directory. `-` writes to standard output while the end
-        /// of the file is not verified yet
+        /// Output file; by default the stored name, in the current directory. `-` streams to standard output, so check
+        /// the exit code: the file's hash is verified only at the end
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },

@@ -10,9 +10,9 @@ use crate::parse::{self, Bounds};
 
 /// Tests the whole client path: sign in, publish, receive
 ///
-/// Connects, signs in, publishes messages to a room of its own (`check.<device>`, which it removes at the end; one for
-/// `--encrypted` stays, and is not listed) and receives each of them again; prints the latency of each step. Exit codes are those of Nagios: 0
-/// ok, 1 warning, 2 critical, 3 unknown.
+/// Connects, signs in, publishes messages to a temporary room (`check.<device>`), reads them back, and prints the
+/// latency of each step. The room used by `--encrypted` is kept, but hidden from `room list`. Exit codes follow Nagios:
+/// 0 ok, 1 warning, 2 critical, 3 unknown.
 ///
 /// `check room`, `check consumer`, `check node` and `check cert` look at one thing and send no message. They have the
 /// same exit codes, and print one line with performance data.
@@ -34,15 +34,16 @@ pub struct CheckArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub count: u32,
 
-    /// Use an encrypted room: messages are sealed and opened as well
+    /// Use an encrypted room, to test encryption and decryption as well
     #[arg(long)]
     pub encrypted: bool,
 
-    /// Warn (1) if the slowest message took longer [default: 1s]; with --loop: if the longest gap did [default: 3s]
+    /// Exit with 1 (warning) if the slowest message takes longer than this [default: 1s]. With --loop it applies to the
+    /// longest time without an acknowledgement [default: 3s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub warn: Option<Duration>,
 
-    /// Critical (2) if it took longer than this
+    /// Like --warn, but exit with 2 (critical)
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse::positive_duration)]
     pub critical: Duration,
 
@@ -68,7 +69,7 @@ pub struct CheckArgs {
 pub enum Probe {
     /// Checks when a room got its last message
     ///
-    /// Exit codes are those of Nagios. A bound is one value, from which on the result is critical, or two: WARNING,CRITICAL.
+    /// Exit codes follow Nagios. Give one threshold for critical, or two as WARNING,CRITICAL.
     #[command(
         before_help = "Examples:
   unibusctl check room ops.backup --silent-for 26h
@@ -78,15 +79,14 @@ pub enum Probe {
     Room {
         /// The room
         subject: Subject,
-        /// Longest time without a message
+        /// Maximum time since the last message
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::positive_duration))]
         silent_for: Bounds<Duration>,
     },
     /// Checks the backlog of a consumer
     ///
-    /// Exit codes are those of Nagios. A bound is one value, above which the result is critical, or two:
-    /// WARNING,CRITICAL. Without a bound only a consumer that does not exist is critical. Admins see the consumers of
-    /// all users.
+    /// Exit codes follow Nagios. Each option takes one threshold for critical, or two as WARNING,CRITICAL. Without
+    /// thresholds it only checks that the consumer exists. Admins can check the consumers of all users.
     #[command(
         before_help = "Examples:
   unibusctl check consumer ops.jobs workers --waiting 1000
@@ -98,16 +98,16 @@ pub enum Probe {
         subject: Subject,
         /// The consumer
         name: ConsumerName,
-        /// The user whose consumer it is; by default you, or else the only one who has a consumer of that name
+        /// Owner of the consumer; by default you, or else the only user with a consumer of that name
         #[arg(long, value_name = "HANDLE")]
         user: Option<Handle>,
-        /// Most messages that no worker has: new ones, and those that wait for another delivery
+        /// Maximum number of messages waiting for a worker, retries included
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         waiting: Option<Bounds<u64>>,
-        /// Greatest age of a message that is not done
+        /// Maximum age of the oldest unacknowledged message
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::duration))]
         oldest: Option<Bounds<Duration>>,
-        /// Most dead messages
+        /// Maximum number of dead letters
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         dead: Option<Bounds<u64>>,
     },
@@ -125,7 +125,7 @@ pub enum Probe {
         #[arg(value_name = "NODE")]
         which: Option<String>,
     },
-    /// Checks the remaining time of the nodes' certificates
+    /// Checks how soon the nodes' certificates expire
     ///
     /// Exit codes are those of Nagios.
     #[command(
@@ -135,7 +135,7 @@ pub enum Probe {
         after_help = "Next: unibusctl cert rotate, where the plan is kept"
     )]
     Cert {
-        /// Fewest days left: one value, below which the result is critical, or two
+        /// Minimum number of days until expiry
         #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::bounds_of(parse::number))]
         days: Bounds<u64>,
     },

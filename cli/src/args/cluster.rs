@@ -10,8 +10,8 @@ use crate::parse;
 /// Problems come first. The exit code only tells whether a node answered, unless --wait is given; `check` tests
 /// whether the cluster works.
 ///
-/// applied and lag count log entries over all groups; leads counts groups. In a pipe: one node per line,
-/// fields separated by tabs, the headline on standard error.
+/// The columns applied and lag are log entries, summed over all Raft groups; leads is the number of groups that the
+/// node leads. In a pipe, each node is one line of tab-separated fields, and the summary goes to standard error.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -24,7 +24,7 @@ use crate::parse;
 pub struct StatusArgs {
     /// Wait until all nodes are ready and nothing is wrong, for as long as --timeout allows
     ///
-    /// Exit code 5 if that does not come true in time; the error names what is missing.
+    /// On a timeout the exit code is 5, and the error says what is still wrong.
     #[arg(long, conflicts_with = "watch")]
     pub wait: bool,
     /// Repeat until Ctrl-C
@@ -41,7 +41,7 @@ pub struct StatusArgs {
 /// Commands of `cert`.
 #[derive(Debug, clap::Subcommand)]
 pub enum CertCommand {
-    /// Shows the certificates of the nodes, and their remaining time
+    /// Shows the nodes' certificates and when they expire
     ///
     /// Exit code 1 if one has less than 21 days left.
     #[command(
@@ -55,9 +55,9 @@ pub enum CertCommand {
 
 /// Gives the nodes new certificates while they run, one after another
 ///
-/// Run it where `unibus-node plan` wrote its folder: the authorities there sign the keys that the nodes have, and the
-/// nodes also learn which authorities to trust. No open connection ends, and no file has to be copied. To exchange
-/// the authorities themselves, run it after each step of `unibus-node plan --renew`.
+/// Run it on the machine that has the folder written by `unibus-node plan`, because the certificate authorities are in
+/// that folder. The nodes keep their keys, and open connections are not interrupted. To replace the authorities
+/// themselves, run it after each step of `unibus-node plan --renew`.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

@@ -14,24 +14,23 @@ use crate::place::{self, Place};
 pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
-    /// The consumer is yours: no other user sees it. A filter means one in each room that it selects. Settings that are not
-    /// given stay as they are. `--from` moves an
-    /// existing consumer: messages from that position on are delivered again, and earlier ones that are not
-    /// acknowledged still have to be.
+    /// A consumer belongs to the user who creates it. With a filter, a consumer is created in each matching room.
+    /// Settings that you omit keep their values. `--from SEQ` also moves an existing consumer: delivery continues at
+    /// that sequence, and earlier messages that were delivered but not acknowledged stay pending.
     #[command(
         before_help = "Examples:
   unibusctl consumer put jobs.in workers --from earliest
   unibusctl consumer put jobs.in workers --ack-wait 5m --deliveries-max 3
-  unibusctl consumer put jobs.in workers --from 4711      # goes on there
+  unibusctl consumer put jobs.in workers --from 4711      # continues at this sequence
   unibusctl consumer put jobs.in by-host --key host       # in order for each host
   unibusctl consumer put 'jobs.>' workers                 # in each of these rooms",
         after_help = "Next: unibusctl consume SUBJECT NAME"
     )]
     Put(ConsumerPutArgs),
-    /// Lists your consumers of a room, or of each that a filter selects, with what is left to do
+    /// Lists your consumers and their backlogs
     ///
-    /// `backlog`: entries that were never delivered. `unacked`: with workers, or to come again. `dead`: set aside.
-    /// `oldest`: the age of the first message that is not done.
+    /// `backlog` counts messages that were never delivered, `unacked` those that a worker holds or that wait for a
+    /// retry, and `dead` the dead letters. `oldest` is the age of the oldest unacknowledged message.
     #[command(
         before_help = "Examples:\n  unibusctl consumer list jobs.in\n  unibusctl consumer list 'jobs.>' --json",
         after_help = "Next: unibusctl consume SUBJECT NAME"
@@ -41,9 +40,9 @@ pub enum ConsumerCommand {
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
     },
-    /// Delivers dead messages again
+    /// Delivers dead letters again
     ///
-    /// A message is dead once it was delivered as often as its consumer allows. It stays in the room.
+    /// A message becomes a dead letter after the consumer's --deliveries-max deliveries. It stays in the room.
     #[command(
         before_help = "Examples:\n  unibusctl consumer retry jobs.in workers\n  unibusctl consumer retry jobs.in workers 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -54,14 +53,14 @@ pub enum ConsumerCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequences of the messages; by default all dead ones
+        /// Sequence numbers of the messages; by default all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
     },
     /// Moves a consumer to another position, as if it were new
     ///
-    /// Messages from there on are delivered again, and earlier ones no longer have to be acknowledged. Dead ones stay set
-    /// aside. It prints the earlier position, so that you can go back.
+    /// Delivery restarts at the new position, and unacknowledged messages before it are skipped. The command prints the
+    /// previous position.
     #[command(
         before_help = "Examples:
   unibusctl consumer reset jobs.in workers --to earliest
@@ -76,8 +75,7 @@ pub enum ConsumerCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// The next message to deliver: its sequence, the first one of a time written like `sub --since`, `earliest` or
-        /// `latest`
+        /// The new position: a sequence number, a time (as for `sub --since`), `earliest` or `latest`
         #[arg(long, value_name = "SEQ|TIME|earliest|latest", value_parser = place::any)]
         to: Place,
     },
@@ -93,7 +91,7 @@ pub enum ConsumerCommand {
         /// The consumer
         name: ConsumerName,
     },
-    /// Lets the deliveries of a paused consumer go on
+    /// Resumes a paused consumer
     #[command(
         before_help = "Examples:\n  unibusctl consumer resume jobs.in workers",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -105,7 +103,7 @@ pub enum ConsumerCommand {
         /// The consumer
         name: ConsumerName,
     },
-    /// Messages that were set aside: they failed for good, or as often as their consumer allows
+    /// Manages dead letters: messages that a worker rejected, or that failed too often
     #[command(
         subcommand,
         before_help = "Examples:
@@ -131,7 +129,7 @@ pub enum ConsumerCommand {
 /// Commands of `consumer dead`.
 #[derive(Debug, Subcommand)]
 pub enum DeadCommand {
-    /// Lists the dead messages, with the reasons that their workers gave
+    /// Lists the dead letters, and why each one failed
     #[command(
         before_help = "Examples:\n  unibusctl consumer dead list jobs.in workers\n  unibusctl consumer dead list 'jobs.>' workers",
         after_help = "Next: unibusctl consumer dead show SUBJECT NAME SEQ"
@@ -143,7 +141,7 @@ pub enum DeadCommand {
         /// The consumer
         name: ConsumerName,
     },
-    /// Prints a dead message, with the reason
+    /// Prints a dead letter, and why it failed
     #[command(
         before_help = "Examples:\n  unibusctl consumer dead show jobs.in workers 4711",
         after_help = "Next: unibusctl consumer dead retry SUBJECT NAME SEQ"
@@ -153,11 +151,11 @@ pub enum DeadCommand {
         subject: Subject,
         /// The consumer
         name: ConsumerName,
-        /// The message
+        /// Sequence number of the message
         #[arg(value_name = "SEQ")]
         sequence: u64,
     },
-    /// Delivers dead messages again
+    /// Delivers dead letters again
     #[command(
         before_help = "Examples:
   unibusctl consumer dead retry jobs.in workers
@@ -171,14 +169,14 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequences of the messages; by default all dead ones
+        /// Sequence numbers of the messages; by default all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
     },
-    /// Moves dead messages to another room, for people or other workers to look at
+    /// Copies dead letters to another room, and removes them from the consumer
     ///
-    /// There they have headers that begin with `unibus-moved-`: their place, author, time, and the reason why they failed.
-    /// Then the consumer is done with them; in their own room they stay. An interrupted command can be repeated.
+    /// Each copy has headers starting with `unibus-moved-` that give the original position, author and time, and the
+    /// reason for the failure. The originals stay in their room. If the command is interrupted, run it again.
     #[command(
         before_help = "Examples:
   unibusctl consumer dead move jobs.in workers --to failed.jobs
@@ -192,14 +190,14 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequences of the messages; by default all dead ones
+        /// Sequence numbers of the messages; by default all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
-        /// The other room
+        /// The destination room
         #[arg(long, value_name = "ROOM")]
         to: Subject,
     },
-    /// Gives dead messages up for good; they stay in the room
+    /// Removes dead letters from the consumer without retrying them; the messages stay in the room
     #[command(
         before_help = "Examples:
   unibusctl consumer dead drop jobs.in workers 4711
@@ -216,7 +214,7 @@ pub enum DeadCommand {
         /// Sequences of the messages
         #[arg(value_name = "SEQ", required_unless_present = "all")]
         sequences: Vec<u64>,
-        /// All dead messages
+        /// Drop all dead letters
         #[arg(long, conflicts_with = "sequences")]
         all: bool,
     },
@@ -241,14 +239,13 @@ pub struct ConsumerPutArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ack_wait: Option<Duration>,
 
-    /// Number of deliveries after which a message is dead [default: 20]
+    /// Number of deliveries after which a message becomes a dead letter [default: 20]
     #[arg(long, value_name = "DELIVERIES", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub deliveries_max: Option<u32>,
 
-    /// Unacknowledged messages with workers at a time [default: 256]
+    /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
     ///
-    /// Messages that wait for their next delivery do not count; but while 1,024 of them wait, no new ones are
-    /// delivered.
+    /// Messages waiting for a retry do not count. However, while 1,024 messages are waiting, no new ones are delivered.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub unacked_max: Option<u32>,
 
@@ -256,15 +253,15 @@ pub struct ConsumerPutArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub retry: Option<Duration>,
 
-    /// Keep messages in order that have the same value of this header: each is delivered when the one before is done
+    /// Deliver messages that have the same value in this header one at a time, in order
     ///
-    /// Messages with other values, or without the header, are delivered meanwhile. `pub -H NAME:VALUE` sets a header. It is
-    /// not sealed, also in an encrypted room. The key is set when the consumer is made, and never changes.
+    /// Messages with different values, or without the header, are processed in parallel. Set the header with `pub -H
+    /// NAME:VALUE`; headers are never encrypted. This option cannot be changed after the consumer is created.
     #[arg(long, value_name = "HEADER")]
     pub key: Option<String>,
 }
 
-/// Works through the messages of a consumer, each at least once
+/// Runs a worker that processes a consumer's messages, each at least once
 ///
 /// Without a command it prints the messages like `sub`, and acknowledges each once it is written, or in a pipe once
 /// the reader has taken it. With a command it runs that for each message, one after another, with the body as
@@ -275,8 +272,9 @@ pub struct ConsumerPutArgs {
 /// Any number of these may run in parallel, on any machines: each message goes to one of them, and to another one if
 /// that one dies. Ctrl-C and SIGTERM end it once the running command has ended and its message is acknowledged.
 ///
-/// With a filter the rooms take turns, and order holds within each. Later rooms join within seconds, from their first
-/// message on. Each room keeps a consumer of its own: `consumer list` with the same filter shows what is left.
+/// With a filter, the worker serves the matching rooms in turn and keeps the order within each room. A room created
+/// while the worker runs is picked up within seconds, from its first message. `consumer list` with the same filter
+/// shows the backlog of each room.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -297,14 +295,14 @@ pub struct ConsumeArgs {
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 
-    /// End when no message can be delivered now
+    /// Exit when no message is ready for delivery
     ///
-    /// Exit code 0: all messages are done. Exit code 3: some wait for their next delivery, are with other workers or
-    /// were set aside; the number is printed.
+    /// The exit code is 3 if some messages are waiting for a retry, are held by other workers, or are dead letters;
+    /// their number is printed.
     #[arg(long)]
     pub until_empty: bool,
 
-    /// End after this number of messages
+    /// Exit after this many messages
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 

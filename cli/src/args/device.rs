@@ -38,7 +38,7 @@ pub enum IdentityCommand {
     },
 }
 
-/// Creates an identity: a file of secret keys, and a public card to hand to an admin
+/// Creates an identity: a secret key file, and a public key file to give to an admin
 ///
 /// Writes HANDLE.identity (mode 0600; keep it, it cannot be restored) and HANDLE.pub (for
 /// `user add --key`). Existing files are never overwritten. Nothing leaves this machine.
@@ -56,7 +56,7 @@ pub struct IdentityNewArgs {
     /// Directory for the two files
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
-    /// Keep the signing key of an identity file of the bus that unibus replaces (JSON, keys in hexadecimal)
+    /// Import the Ed25519 signing key from an existing JSON identity file with hexadecimal keys
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
     #[allow(missing_docs)]
@@ -67,7 +67,7 @@ pub struct IdentityNewArgs {
 /// The kind, owner and lifetime of a device.
 #[derive(Debug, clap::Args)]
 pub struct AboutArgs {
-    /// Kind of user of the device
+    /// Whether a person, a service or an agent uses the device
     #[arg(long, value_enum, default_value_t = IdentityKind::Person)]
     pub kind: IdentityKind,
     /// User who is responsible for an agent
@@ -102,7 +102,7 @@ impl From<IdentityKind> for DeviceKind {
 /// Commands of `device`.
 #[derive(Debug, Subcommand)]
 pub enum DeviceCommand {
-    /// Lists the devices of a user, including ended ones
+    /// Lists the devices of a user, including retired and revoked ones
     #[command(
         before_help = "Examples:\n  unibusctl device list\n  unibusctl device list bob --json",
         after_help = "Next: unibusctl device add --out FILE"
@@ -113,8 +113,8 @@ pub enum DeviceCommand {
     },
     /// Creates another device of yours, for another machine
     ///
-    /// Writes its identity file (mode 0600). It signs in as you, but does not hold your key: it cannot add or end
-    /// devices, and if it is lost, you revoke only that device. Nobody else learns its keys.
+    /// Writes the new device's identity file (mode 0600). The device signs in as you but does not hold your user key,
+    /// so it cannot add or revoke devices. If it is lost, you only need to revoke that device.
     #[command(
         before_help = "Examples:
   unibusctl device add --out laptop.identity
@@ -131,9 +131,9 @@ pub enum DeviceCommand {
     },
     /// Marks a user's key as verified, after they told you the id of one of their devices
     ///
-    /// Get the id from the user, not from a node: `unibusctl whoami` prints it on their machine. From then on this
-    /// device seals messages for the user, and adds them to rooms, only with that key. Without verification the key
-    /// that was seen first is trusted.
+    /// Ask the user for the id directly: `unibusctl whoami` prints it on their machine. From then on, this device
+    /// accepts only that key when it encrypts for the user or adds them to a room. Without verification, it trusts the
+    /// first key that it sees.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31
@@ -147,10 +147,10 @@ pub enum DeviceCommand {
         /// The user of the device; by default you, or a user with whom you share an encrypted room
         user: Option<Handle>,
     },
-    /// Ends a device that is no longer used, for good
+    /// Permanently disables a device that you no longer use
     #[command(before_help = "Examples:\n  unibusctl device retire 5ba1", after_help = "Next: unibusctl device list")]
     Retire(DeviceArgs),
-    /// Ends a lost or stolen device for good, with its open streams
+    /// Permanently disables a lost or stolen device, and closes its open streams
     #[command(
         before_help = "Examples:\n  unibusctl device revoke 5ba1 --yes",
         after_help = "Next: unibusctl device list"

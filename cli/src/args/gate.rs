@@ -25,7 +25,7 @@ use crate::parse;
     after_help = "Next: unibusctl gate token NAME --publish FILTER --subscribe FILTER"
 )]
 pub struct GateArgs {
-    /// The file with address, tokens and webhooks
+    /// The gate's configuration file, with its listen address, tokens and webhooks
     #[arg(long, value_name = "FILE", global = true, default_value = "gate.toml")]
     pub config: PathBuf,
     #[allow(missing_docs)]
@@ -36,9 +36,9 @@ pub struct GateArgs {
 /// Commands of `gate`.
 #[derive(Debug, Subcommand)]
 pub enum GateCommand {
-    /// Creates a token, prints it, and adds its hash to the file
+    /// Creates an access token, prints it, and adds its hash to the gate's configuration file
     ///
-    /// The token is printed once and not stored. To withdraw it, delete its table from the file.
+    /// The token is printed once and not stored. To revoke it, delete its `[[token]]` table from the file.
     #[command(
         before_help = "Examples:
   unibusctl gate token ci --publish 'ops.>'

@@ -22,7 +22,8 @@ pub enum GrantCommand {
     Add(GrantArgs),
     /// Withdraws rights that were granted on exactly this filter; streams that depend on them end
     ///
-    /// Returns once that holds on every node; exit code 3 if some nodes, which are named, have not confirmed it.
+    /// The command returns once every node enforces the change. If some nodes do not confirm, it names them and exits
+    /// with 3.
     #[command(
         before_help = "Examples:\n  unibusctl grant remove alice publish 'agent.*.in'",
         after_help = "Next: unibusctl grant list"
@@ -56,15 +57,15 @@ pub struct GrantArgs {
 /// A right on a room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RightArg {
-    /// Publish to it
+    /// Publish to the rooms
     Publish,
-    /// Read it
+    /// Read the rooms
     Subscribe,
-    /// Create it
+    /// Create rooms
     Create,
-    /// Change its members and policy (users only)
+    /// Change the rooms' members and policy (cannot be granted to a role)
     Manage,
-    /// Back up the whole cluster (users only, on >)
+    /// Back up the whole cluster (needs the filter '>'; cannot be granted to a role)
     Backup,
 }
 
@@ -83,7 +84,7 @@ impl From<RightArg> for Right {
 /// Commands of `auth`.
 #[derive(Debug, Subcommand)]
 pub enum AuthCommand {
-    /// Prints yes or no, and the rule that decides
+    /// Tells whether a user has a right on a room, and which rule decides that
     ///
     /// Exit code: 0 yes, 1 no. The room need not exist. Asking for another user needs the cluster's admin role.
     #[command(

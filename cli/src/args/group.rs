@@ -35,10 +35,10 @@ pub enum GroupCommand {
     },
 }
 
-/// Compares the replicas of all groups at one index
+/// Checks that all nodes hold the same data
 ///
-/// Each group agrees on an entry; at that entry all nodes compare the hash of their whole state, and their sealed
-/// segments. Exit code: 0 all are equal, 1 something differs, 3 a node did not answer.
+/// For each Raft group, the nodes compare the hashes of their state and of their completed message files at the same
+/// log index. Exit codes: 0 all are equal, 1 something differs, 3 a node did not answer.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl verify\n  unibusctl verify --json",

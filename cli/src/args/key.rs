@@ -5,7 +5,7 @@ use clap::Subcommand;
 /// Commands of `key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// The backup of your room keys, with which your other and future devices read old messages
+    /// Manages the backup of your room keys, which lets your other devices read old messages
     #[command(
         subcommand,
         before_help = "Examples:
@@ -19,7 +19,7 @@ pub enum KeyCommand {
 /// Commands of `key backup`.
 #[derive(Debug, Subcommand)]
 pub enum KeyBackupCommand {
-    /// Begins a backup and prints its recovery key, once
+    /// Creates a key backup and prints its recovery key, which is shown only once
     ///
     /// The nodes store the backup and cannot read it. Anybody who has the recovery key and can sign in as you can
     /// read everything that you can: keep it like a passphrase. Later keys of this device are added automatically.

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 /// Gives a language model tools for the bus (Model Context Protocol)
 ///
-/// It uses standard input and output, so the host of an agent starts it. The model sends messages and asks questions,
-/// works through its inbox, reads rooms and transfers files, with the rights of the profile's user. Messages that it
-/// has not finished when it ends go to the next one.
+/// An MCP client starts this command and talks to it over standard input and output. The model can send messages, ask
+/// questions, work through its inbox, read rooms and transfer files, with the rights of the profile's user. Tasks that
+/// are unfinished when the process exits are delivered again.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

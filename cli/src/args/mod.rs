@@ -156,7 +156,7 @@ pub enum Command {
     Subscribe(SubArgs),
     #[allow(missing_docs)]
     Consume(ConsumeArgs),
-    /// Durable positions in a room, shared by your processes
+    /// Manages consumers: durable work queues on a room, shared by your workers
     #[command(
         subcommand,
         before_help = "Examples:
@@ -171,7 +171,7 @@ pub enum Command {
     Reply(ReplyArgs),
     #[allow(missing_docs)]
     Explain(ExplainArgs),
-    /// Files of any size in rooms
+    /// Stores and fetches files of any size
     #[command(
         subcommand,
         before_help = "Examples:
@@ -184,7 +184,7 @@ pub enum Command {
     Gate(GateArgs),
     #[allow(missing_docs)]
     Mcp(McpArgs),
-    /// Agents: language models and other programs that work through an inbox
+    /// Creates and lists agents: language models and other programs with an inbox
     #[command(
         subcommand,
         before_help = "Examples:
@@ -193,7 +193,7 @@ pub enum Command {
         after_help = "Next: unibusctl --profile NAME mcp"
     )]
     Agent(AgentCommand),
-    /// Rooms and their members
+    /// Manages rooms and their members
     #[command(
         subcommand,
         before_help = "Examples:
@@ -203,7 +203,7 @@ pub enum Command {
         after_help = "Next: unibusctl pub SUBJECT --lines < FILE"
     )]
     Room(RoomCommand),
-    /// Users of the cluster: the allowlist
+    /// Manages the users who may sign in to the cluster
     #[command(
         subcommand,
         before_help = "Examples:
@@ -213,7 +213,7 @@ pub enum Command {
         after_help = "Next: unibusctl room member add SUBJECT USER --role reader"
     )]
     User(UserCommand),
-    /// Rights on rooms beyond their members: by subject, for a user or a role
+    /// Manages grants: rights on all plaintext rooms that match a subject filter
     #[command(
         subcommand,
         before_help = "Examples:
@@ -251,7 +251,7 @@ pub enum Command {
         after_help = "Next: unibusctl whoami"
     )]
     Device(DeviceCommand),
-    /// Your keys of encrypted rooms
+    /// Backs up and restores your keys for encrypted rooms
     #[command(
         subcommand,
         before_help = "Examples:
@@ -262,7 +262,7 @@ pub enum Command {
     Key(KeyCommand),
     /// Shows the user and device that you are signed in as, and the profile
     ///
-    /// With -v also your grants.
+    /// With -v it also lists your grants.
     #[command(
         before_help = "Examples:
   unibusctl whoami
@@ -289,7 +289,7 @@ pub enum Command {
     Audit(AuditCommand),
     /// Prints users, grants, rooms, members and your consumers as a file
     ///
-    /// The file is TOML, and `apply` makes a cluster like it. It has the rooms that you may read.
+    /// The output is TOML and covers the rooms that you may read. `apply` updates a cluster to match such a file.
     #[command(
         before_help = "Examples:\n  unibusctl export > org.toml",
         after_help = "Next: unibusctl apply FILE --dry-run"
@@ -297,7 +297,7 @@ pub enum Command {
     Export,
     #[allow(missing_docs)]
     Apply(ApplyArgs),
-    /// Backups of the whole cluster, from which `unibus-node restore` makes a new one
+    /// Creates and verifies backups of the whole cluster
     #[command(
         subcommand,
         before_help = "Examples:
@@ -306,7 +306,7 @@ pub enum Command {
         after_help = "Next: unibus-node restore DIR --hosts cluster.toml --dry-run"
     )]
     Backup(BackupCommand),
-    /// Raft groups: their leaders, and moving a leadership
+    /// Lists the Raft groups and moves their leaders
     #[command(
         subcommand,
         before_help = "Examples:
@@ -315,7 +315,7 @@ pub enum Command {
         after_help = "Next: unibusctl status --groups"
     )]
     Group(GroupCommand),
-    /// Certificates of the nodes
+    /// Shows and renews the nodes' TLS certificates
     #[command(
         subcommand,
         before_help = "Examples:
@@ -323,7 +323,7 @@ pub enum Command {
         after_help = "Next: unibus-node plan --help, where the authorities are kept"
     )]
     Cert(CertCommand),
-    /// Configuration of the nodes
+    /// Shows the configuration of a running node
     #[command(
         subcommand,
         before_help = "Examples:
@@ -341,7 +341,7 @@ pub enum Command {
         after_help = "Next: unibusctl status"
     )]
     Node(NodeCommand),
-    /// Load tests
+    /// Measures throughput and latency
     #[command(
         subcommand,
         before_help = "Examples:
@@ -381,42 +381,42 @@ const FIRST_PAGE: &str = "{about-with-newline}\n{before-help}{usage-heading} {us
 Messages:
   pub          Publishes messages to a room
   sub          Prints the messages of rooms, stored and live
-  consume      Works through the messages of a consumer, each at least once
-  consumer     Durable positions in a room, shared by your processes
-  request      Asks the programs that serve a room, and prints the answer
+  consume      Runs a worker that processes a consumer's messages, each at least once
+  consumer     Manages consumers: durable work queues on a room, shared by your workers
+  request      Sends a request to a room and prints the reply
   reply        Answers the requests of a room with the output of a command
   explain      Explains why a message can or cannot be read
-  blob         Files of any size in rooms
+  blob         Stores and fetches files of any size
   gate         Serves HTTP to programs without an SDK: curl, webhooks, scripts
   mcp          Gives a language model tools for the bus (Model Context Protocol)
-  agent        Agents: language models and other programs that work through an inbox
+  agent        Creates and lists agents: language models and other programs with an inbox
 Rooms:
-  room         Rooms and their members
+  room         Manages rooms and their members
 People:
-  user         Users of the cluster: the allowlist
-  grant        Rights on rooms beyond their members: by subject, for a user or a role
+  user         Manages the users who may sign in to the cluster
+  grant        Manages grants: rights on all plaintext rooms that match a subject filter
   auth         Checks rights: who may do what, and why
   identity     Identities: the key files that sign in
   device       Your devices: one for each machine that signs in as you
-  key          Your keys of encrypted rooms
+  key          Backs up and restores your keys for encrypted rooms
   whoami       Shows the user and device that you are signed in as, and the profile
 Cluster:
   status       Shows nodes, groups, leaders, lag, disk and agreement of the replicas
   top          Shows nodes, rooms, consumers and connected users, the busiest first
   check        Tests the whole client path: sign in, publish, receive
-  verify       Compares the replicas of all groups at one index
+  verify       Checks that all nodes hold the same data
   audit        The audit log: a hash-chained record of what admins have done
   export       Prints users, grants, rooms, members and your consumers as a file
-  apply        Makes users, grants, rooms, members and your consumers as a file says
-  backup       Backups of the whole cluster, from which `unibus-node restore` makes a new one
-  group        Raft groups: their leaders, and moving a leadership
-  cert         Certificates of the nodes
-  config       Configuration of the nodes
+  apply        Updates users, grants, rooms, members and your consumers to match a file
+  backup       Creates and verifies backups of the whole cluster
+  group        Lists the Raft groups and moves their leaders
+  cert         Shows and renews the nodes' TLS certificates
+  config       Shows the configuration of a running node
   node         Nodes of the cluster: drain, add, remove, replace
 Tools:
-  bench        Load tests
+  bench        Measures throughput and latency
   profile      Profiles: the addresses of a cluster, and the identity to sign in with
-  support-bundle Collects what others need to help you, in one file without secrets
+  support-bundle Collects diagnostics for a bug report into one archive, without secrets
   completions  Prints a completion script for a shell
   man          Writes the manual as man pages, one for each command
   help         Prints the manual of a command

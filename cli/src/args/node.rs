@@ -10,9 +10,9 @@ use crate::parse;
 /// Commands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Lists the nodes: the wanted state of each, and the number of groups in which it is reached
+    /// Lists the nodes with their target state, and how many Raft groups have reached that state
     ///
-    /// Nodes that ask to join come last. Standard error names what a change waits for.
+    /// Nodes waiting to join are listed last. If a membership change is blocked, standard error says why.
     #[command(
         before_help = "Examples:\n  unibusctl node list\n  unibusctl node list --json",
         after_help = "Next: unibusctl node drain NODE"
@@ -22,9 +22,9 @@ pub enum NodeCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Admits a node that asks to join: it learns, then votes, in every group
+    /// Adds a waiting node to the cluster: it copies the data, then becomes a voter
     ///
-    /// The node runs with a folder that `unibus-node plan --add` made, and reports that it is waiting.
+    /// First create the node's folder with `unibus-node plan --add`, and start the node with it.
     #[command(
         before_help = "Examples:\n  unibusctl node add n4\n  unibusctl node add n4 --no-wait",
         after_help = "Next: unibusctl node list"
@@ -51,15 +51,15 @@ pub enum NodeCommand {
     /// When the command returns, the node has caught up, and the next one may be drained.
     #[command(before_help = "Examples:\n  unibusctl node undrain n2", after_help = "Next: unibusctl node list")]
     Undrain(NodeArgs),
-    /// Removes a node from the cluster for good
+    /// Permanently removes a node from the cluster
     ///
-    /// It hands over its leaderships and leaves every group; then it is cut off. Refused if the remaining nodes are
-    /// no live majority. Its id is never used again.
+    /// The node hands over its leaderships, leaves every Raft group and is disconnected. The command is refused unless
+    /// a majority of the remaining nodes is reachable. The node's id is never used again.
     #[command(before_help = "Examples:\n  unibusctl node remove n3 --yes", after_help = "Next: unibusctl node list")]
     Remove(NodeArgs),
-    /// Replaces NODE, lost or not, by the node --with, which asks to join
+    /// Replaces a running or lost node with a new node that is waiting to join
     ///
-    /// The new node learns, then votes; with its vote the old one leaves each group.
+    /// The new node first copies the data. In each Raft group it then becomes a voter, and the old node leaves.
     #[command(
         before_help = "Examples:\n  unibusctl node replace n3 --with n4",
         after_help = "Next: unibusctl node list"
@@ -100,7 +100,7 @@ pub struct JoinTokenArgs {
     /// The new node's name; by default the next free one, such as n4
     #[arg(long)]
     pub name: Option<String>,
-    /// Node to replace, lost or not
+    /// The node that the new one replaces; it may be running or lost
     #[arg(long, value_name = "NODE")]
     pub replaces: Option<String>,
     /// Lifetime of the token

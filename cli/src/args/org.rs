@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use unibus_proto::id::Handle;
 
-/// Makes users, grants, rooms, members and your consumers as a file says
+/// Updates users, grants, rooms, members and your consumers to match a file
 ///
 /// Prints each change (+ adds, ~ changes, - removes) and makes only what differs, so it can run every minute. What the
 /// file does not mention stays; so does what it leaves out of a list, unless --remove names that kind. A revoked
@@ -25,7 +25,7 @@ pub struct ApplyArgs {
     /// Only print what would be changed
     #[arg(long)]
     pub dry_run: bool,
-    /// Also remove what the lists in the file leave out
+    /// Also remove objects of these kinds if the file does not list them
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub remove: Vec<Removal>,
     /// Give these revoked users their access back, if the file lists them without `revoked = true`
@@ -36,7 +36,7 @@ pub struct ApplyArgs {
 /// Things that `apply` removes only when told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Removal {
-    /// The access of users
+    /// Users, who are revoked
     Users,
     /// Grants
     Grants,

@@ -17,7 +17,7 @@ pub enum UserCommand {
         after_help = "Next: unibusctl user info HANDLE"
     )]
     List {
-        /// Largest number of users
+        /// Maximum number of users to list
         #[arg(long, default_value_t = 1000, value_name = "USERS")]
         limit: u32,
     },
@@ -40,7 +40,7 @@ pub enum UserCommand {
         #[arg(value_enum)]
         role: RoleArg,
     },
-    /// Ends a user's access, also on open streams
+    /// Revokes a user's access, and closes their open streams
     #[command(
         before_help = "Examples:\n  unibusctl user revoke bob --yes",
         after_help = "Next: unibusctl user reinstate HANDLE undoes it"
@@ -59,10 +59,9 @@ pub enum UserCommand {
     },
     /// Gives a user a new key, after the old one was lost or stolen
     ///
-    /// The user creates a new identity with `identity new` and hands over its public card. All devices of the old key
-    /// lose access for good, also on open streams; the user, even a revoked one, signs in with the new key. Your
-    /// device signs the change. In encrypted rooms nobody seals for the new key until an admin of the room has
-    /// removed the user and added the user again.
+    /// The user runs `identity new` and gives you the new public key file. All their old devices lose access
+    /// permanently. A revoked user is reinstated with the new key. Your device signs the change. To let the user read
+    /// an encrypted room again, an admin of that room must remove the user and add them back.
     #[command(
         before_help = "Examples:\n  unibusctl user rekey bob --key bob.pub --yes",
         after_help = "Next: unibusctl device verify ID USER, with the id that `unibusctl whoami` prints at the new machine"
@@ -70,7 +69,7 @@ pub enum UserCommand {
     Rekey {
         /// The user
         handle: Handle,
-        /// The public card of the user's new identity: HANDLE.pub, as `identity new` writes it
+        /// The user's new public key file: HANDLE.pub, written by `identity new`
         #[arg(long, value_name = "FILE")]
         key: PathBuf,
     },
@@ -90,7 +89,7 @@ pub enum UserCommand {
 pub struct UserAddArgs {
     /// The user's name in this cluster
     pub handle: Handle,
-    /// The user's public card: HANDLE.pub, as `identity new` writes it. It holds no secret
+    /// The user's public key file: HANDLE.pub, written by `identity new`
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,
     /// The user's role in the cluster. It gives no right to read rooms
@@ -101,7 +100,7 @@ pub struct UserAddArgs {
 /// A role in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RoleArg {
-    /// Creates rooms, and uses those whose member they are
+    /// May create rooms, and use the rooms of which they are a member
     Member,
     /// Also manages users and nodes
     Admin,

@@ -35,9 +35,9 @@ pub struct PubArgs {
     /// The room
     pub subject: Subject,
 
-    /// The message, unless `--lines` is given; `-`, or a pipe without a message, reads it from standard input
+    /// The message body; if it is `-` or omitted, it is read from standard input
     ///
-    /// After `--` any text is the message, also `-`.
+    /// An argument after `--` is always taken literally, even `-`.
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
 
@@ -56,9 +56,9 @@ pub struct PubArgs {
     #[arg(long, value_name = "NUMBER", requires = "lines", value_parser = clap::value_parser!(u64).range(1..))]
     pub from_line: Option<u64>,
 
-    /// Skip lines that are longer than a message may be (1 MiB), and report them
+    /// Skip and report lines that exceed the 1 MiB message limit
     ///
-    /// Without it nothing is published from a file with such a line, and a pipe is read up to that line.
+    /// Without this option, a file with such a line is rejected as a whole, and a pipe is published up to that line.
     #[arg(long, requires = "lines")]
     pub skip_long: bool,
 
@@ -68,26 +68,26 @@ pub struct PubArgs {
     #[arg(long, short = 'H', value_name = "NAME:VALUE", value_parser = parse::header)]
     pub header: Vec<(String, String)>,
 
-    /// Time after which nobody gets the messages any more: 10m, 2h
+    /// Time to live, such as 10m or 2h; expired messages are not delivered
     ///
-    /// Their space is freed once everything before them is gone as well.
+    /// Their disk space is freed only after all earlier messages of the room have been deleted too.
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ttl: Option<Duration>,
 
-    /// Largest number of messages per second
+    /// Maximum number of messages per second
     #[arg(long, value_name = "MESSAGES", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
-    /// Number the messages under this name: a second run with the same input stores nothing twice
+    /// Producer name for deduplication: a second run with the same name and input stores nothing twice
     ///
     /// The name belongs to this device and room and is remembered for 24 h after its last message. The same name with
     /// other input is refused (ID_REUSED).
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 
-    /// Continue a failed run, with the text that it has printed: the same input stores nothing twice
+    /// Continue a failed run without duplicates; RUN is printed in that run's error, and the input must be the same
     ///
-    /// The nodes remember the stored messages of a run for a day after the last one.
+    /// A run can be resumed for a day after its last message.
     #[arg(long, value_name = "RUN", conflicts_with = "producer")]
     pub resume: Option<ResumePoint>,
 }

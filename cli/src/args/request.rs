@@ -2,11 +2,11 @@
 
 use unibus_proto::subject::Subject;
 
-/// Asks the programs that serve a room, and prints the answer
+/// Sends a request to a room and prints the reply
 ///
-/// The first free `reply` of the room gets the question. Every user who may publish in the room may answer, and
-/// `--json` names the one who did. `--timeout` limits the wait. Exit code 5: no `reply` was free, and nothing
-/// happened. Exit code 6: one has the question, and has not answered. Exit code 1: it reports that it failed.
+/// One idle `unibusctl reply` process in the room gets the request. Any user who may publish there may reply; `--json`
+/// shows who did. `--timeout` limits the wait. Exit codes: 1 the replier reported a failure, 5 no replier was free and
+/// nothing happened, 6 a replier took the request but did not reply in time.
 ///
 /// The room should be ephemeral. A stored room with consumers is refused: they would deliver the question as a job.
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ pub struct ReplyArgs {
     /// Show the requester the output while the command still writes it
     #[arg(long)]
     pub stream: bool,
-    /// End after this number of requests
+    /// Exit after this many requests
     #[arg(long, value_name = "REQUESTS", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 }

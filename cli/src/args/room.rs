@@ -13,15 +13,15 @@ use crate::place::{self, Place};
 pub enum RoomCommand {
     /// Creates a room with you as its admin
     ///
-    /// A room keeps its subject for good: the members' devices compare it with what its creator has signed, so that no
-    /// node can pass off one room as another. For another name, create another room.
+    /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed: its creator signs the
+    /// subject, so that no node can pass off one room as another.
     #[command(
         before_help = "Examples:
   unibusctl room create team.secrets
   unibusctl room create team.notes --share-history
   unibusctl room create ops.dpkg --plaintext
   unibusctl room create ops.metrics --plaintext --retain-age 7d --retain-bytes 1GiB
-  unibusctl room create jobs.in --retain work             # each message goes when it is done
+  unibusctl room create jobs.in --retain work             # deletes acknowledged messages
   unibusctl room create live.cpu --plaintext --ephemeral
   unibusctl room create rpc.search --ephemeral",
         after_help = "Next: unibusctl pub SUBJECT --lines < FILE"
@@ -29,7 +29,7 @@ pub enum RoomCommand {
     Create {
         /// The room's subject: tokens of A-Z a-z 0-9 _ - joined by dots
         subject: Subject,
-        /// Let the nodes read the messages. By default the members' devices seal them, and nobody else can
+        /// Turn off end-to-end encryption, so that the nodes can read the messages
         #[arg(long)]
         plaintext: bool,
         /// Store no messages: each is sent at once to the current subscribers, at most once. This cannot be changed
@@ -42,7 +42,7 @@ pub enum RoomCommand {
         #[command(flatten)]
         retain: RetainArgs,
     },
-    /// Changes how long the entries of a room are kept, and who can read them; only its admins may
+    /// Changes a room's retention and history sharing (room admins only)
     #[command(
         before_help = "Examples:
   unibusctl room update ops.dpkg --retain-age 7d
@@ -70,7 +70,7 @@ pub enum RoomCommand {
     List {
         /// Subjects to list; by default all
         filter: Option<SubjectFilter>,
-        /// Largest number of rooms
+        /// Maximum number of rooms to list
         #[arg(long, default_value_t = 100, value_name = "ROOMS")]
         limit: u32,
         /// Include the rooms of `check` and `bench`
@@ -100,10 +100,11 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
     },
-    /// Removes a room with all its messages; only its admins may
+    /// Removes a room with all its messages (room admins only)
     ///
-    /// Whoever reads or publishes there ends with ROOM_CLOSED, and the subject is free again. Your device signs the
-    /// removal, so that members can tell it from a node's lie; for 30 days the nodes keep that proof and nothing else.
+    /// Subscribers and publishers get the error ROOM_CLOSED, and the subject can be used again. Your device signs the
+    /// removal, and the nodes keep that signature for 30 days so that members can verify it. The messages become
+    /// unreadable at once, but their bytes stay on disk as long as other rooms use the same files.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:
@@ -115,7 +116,7 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
     },
-    /// Deletes the oldest messages of a room for every reader; only its admins may
+    /// Deletes the oldest messages of a room (room admins only)
     #[command(
         before_help = "Examples:
   unibusctl room purge ops.dpkg --before 4711
@@ -126,8 +127,7 @@ pub enum RoomCommand {
     Purge {
         /// The room
         subject: Subject,
-        /// The first message that stays: its sequence, or the time from which on messages stay, written like `sub
-        /// --since`. `latest` deletes all that there are
+        /// Delete the messages before this sequence number or time (as for `sub --since`); `latest` deletes all
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,
     },
@@ -146,20 +146,19 @@ pub enum RoomCommand {
 /// Limits on the entries that a room keeps. Limits that are not given stay as they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub struct RetainArgs {
-    /// `work`: messages go once every consumer of the room has acknowledged them; `all`: they stay
+    /// `work` deletes a message once every consumer has acknowledged it; `all` keeps it
     ///
-    /// The oldest go first, so one that is not done, or was set aside, keeps those after it. A room without consumers keeps
-    /// everything, and a new consumer gets what is left. A paused one holds its messages. Files need another room.
+    /// Messages are deleted in order, so an unacknowledged message, a dead letter or a paused consumer also keeps all
+    /// later messages. A room without consumers keeps everything. A room with `work` cannot store files.
     #[arg(long = "retain", value_name = "work|all", value_parser = parse::retain_work)]
     pub retain_work: Option<bool>,
-    /// Time for which entries are kept, by log time: 90m, 7d; none = for ever. Roster events count as entries, but
-    /// the roster itself stays complete
+    /// Maximum age of messages, such as 90m or 7d; `none` removes the limit
     #[arg(long, value_name = "TIME", value_parser = parse::retain_age)]
     pub retain_age: Option<u64>,
-    /// Bytes of the newest entries that are kept: 512MiB, 1GiB; none = all
+    /// Maximum size of the room, such as 512MiB; the oldest messages are deleted first. `none` removes the limit
     #[arg(long, value_name = "BYTES", value_parser = parse::retain_bytes)]
     pub retain_bytes: Option<u64>,
-    /// Number of the newest entries that are kept; none = all
+    /// Maximum number of messages to keep, counting membership changes; `none` removes the limit
     #[arg(long, value_name = "COUNT", value_parser = parse::retain_messages)]
     pub retain_messages: Option<u64>,
 }

@@ -15,8 +15,8 @@ use crate::time::{self, Moment};
 /// One message per line: time, subject, sequence, user, body. Binary bodies are shown by length and first bytes;
 /// `--raw` and `--json` print them in full.
 ///
-/// It ends when its output is closed. With `--count`, an explicit `--timeout` limits the wait for the messages; exit
-/// code 3: fewer arrived.
+/// The command exits when its output is closed. With `--count` and an explicit `--timeout`, it exits with 3 if fewer
+/// messages arrive in that time.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -44,32 +44,33 @@ pub struct SubArgs {
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
     pub since: Option<Moment>,
 
-    /// Start with this number of the newest messages of each room
+    /// Start with this many of the most recent messages of each room
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub last: Option<u64>,
 
-    /// End before the first message of that time or later; written like `--since`
+    /// Stop at this time, given in the same formats as `--since`
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment, requires = "start")]
     pub until: Option<Moment>,
 
-    /// End at the newest message that existed at the start
+    /// Exit after the stored messages instead of waiting for new ones
     #[arg(long, requires = "start")]
     pub until_end: bool,
 
     /// Write only the bodies
     ///
-    /// Messages that cannot be opened are skipped; exit code 3 and a message on standard error report that.
+    /// Messages that cannot be decrypted are skipped and reported on standard error, with exit code 3.
     #[arg(long)]
     pub raw: bool,
 
-    /// End after this number of messages
+    /// Exit after this many messages
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 }
 
 /// Explains why a message can or cannot be read
 ///
-/// In an encrypted room this machine decides that, whatever the nodes say. Exit code 1 if the message cannot be read.
+/// In an encrypted room, the checks run on this machine and do not rely on the nodes. Exit code 1 if the message cannot
+/// be read.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl explain team.secrets 42",

@@ -10,7 +10,7 @@ use crate::parse;
 /// The order of rooms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum TopOrder {
-    /// Most messages a second first
+    /// Highest message rate first
     Rate,
     /// Largest first
     Size,
@@ -41,12 +41,12 @@ pub struct TopArgs {
     /// Measure one interval, print and end
     #[arg(long)]
     pub once: bool,
-    /// Most lines of each list; by default what fits on the terminal, elsewhere 100
+    /// Maximum number of rows per table; by default what fits on the terminal, or 100 in a pipe
     #[arg(long, value_name = "LINES")]
     pub rows: Option<usize>,
 }
 
-/// Collects what others need to help you, in one file without secrets
+/// Collects diagnostics for a bug report into one archive, without secrets
 ///
 /// The file has status, topology, groups, nodes, configuration and versions as the nodes report them, and the end of the
 /// audit log without names of users and rooms. On a host of a node it also has the end of the node's log from the
