@@ -4,7 +4,7 @@
 set -uo pipefail
 cd "$(dirname "$0")/.."
 chaos=target/release/unibus-chaos
-ledger=(--ledger docs/chaos-ledger.jsonl)
+ledger=(--ledger target/chaos-ledger.jsonl)
 night=$(($(date +%s) / 86400))
 failed=()
 run() {

@@ -12,7 +12,7 @@ chaos=target/release/unibus-chaos
 cargo build --release --workspace --locked --features unibus-chaos/mutants --bin unibus-chaos || exit 3
 run "$chaos" sim --every-mutant --seeds 300
 cargo build --release --workspace --locked || exit 3
-run "$chaos" soak --for 60m --ledger docs/chaos-ledger.jsonl
+run "$chaos" soak --for 60m --ledger target/chaos-ledger.jsonl
 run "$chaos" real tree
 run "$chaos" real rot
 run "$chaos" real disk-full
