@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the figures of docs/PERFORMANCE.md on this machine: three nodes, fsync on a majority, TLS, medians of five runs.
+"""Measures the figures of docs/reference/performance.md on this machine: three nodes, fsync on a majority, TLS, medians of five runs.
 
 Nothing else may run meanwhile. Uses the programs in target/release, or those in $BIN; takes about 15 minutes.
 

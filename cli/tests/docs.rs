@@ -1,4 +1,4 @@
-//! Checks that the files named in the documents exist.
+//! Checks that the links, files and tests named in the documents exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,6 +44,58 @@ fn documents_name_source_files_that_exist() {
     }
     assert!(missing.is_empty(), "named and not there: {missing:#?}");
     assert!(named > 50, "found only {named} names of files");
+}
+
+/// The targets of a page's links within the repository.
+fn links(text: &str) -> Vec<&str> {
+    let starts = text.split("```").step_by(2).flat_map(|prose| prose.split("](").skip(1));
+    starts.filter_map(|rest| rest.split(')').next()).filter(|target| !target.contains("://")).collect()
+}
+
+/// The anchors that code hosts give to the headings of a page.
+fn anchors(text: &str) -> Vec<String> {
+    let headings = text.split("```").step_by(2).flat_map(str::lines).filter(|line| line.starts_with('#'));
+    let titles = headings.map(|line| line.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-"));
+    titles.map(|title| title.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")).collect()
+}
+
+#[test]
+fn links_lead_to_files_and_headings_that_exist() {
+    let mut count = 0;
+    let mut broken = Vec::new();
+    for document in files(root(), ".md") {
+        for link in links(&fs::read_to_string(&document).unwrap()) {
+            count += 1;
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { document.clone() } else { document.parent().unwrap().join(file) };
+            let has_anchor = || anchors(&fs::read_to_string(&target).unwrap()).iter().any(|found| found == anchor);
+            let resolves = target.exists() && (anchor.is_empty() || has_anchor());
+            if !resolves {
+                broken.push(format!("{}: {link}", document.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
+    assert!(count > 100, "found only {count} links");
+}
+
+#[test]
+fn the_index_links_to_every_page() {
+    let manual = root().join("docs");
+    let index = fs::read_to_string(manual.join("README.md")).unwrap();
+    let linked: Vec<PathBuf> = links(&index).into_iter().chain(["README.md"]).map(|link| manual.join(link)).collect();
+    let missing: Vec<PathBuf> = files(&manual, ".md").into_iter().filter(|page| !linked.contains(page)).collect();
+    assert!(missing.is_empty(), "not in docs/README.md: {missing:#?}");
+}
+
+#[test]
+fn the_security_page_names_tests_that_exist() {
+    let code: String = files(root(), ".rs").iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+    let page = fs::read_to_string(root().join("docs/SECURITY.md")).unwrap();
+    let tests: Vec<&str> = quoted(&page).into_iter().filter(|word| word.matches('_').count() >= 3).collect();
+    let missing: Vec<_> = tests.iter().filter(|name| !code.contains(&format!("fn {name}("))).collect();
+    assert!(missing.is_empty(), "no such tests: {missing:#?}");
+    assert!(tests.len() > 20, "found only {tests:?}");
 }
 
 #[test]
@@ -92,7 +144,7 @@ fn every_cited_promise_and_invariant_has_a_row() {
         let rows = text.lines().filter_map(|line| line.strip_prefix("| ")?.split('|').next());
         rows.flat_map(|names| names.split(", ").map(|name| name.trim().to_owned()).collect::<Vec<_>>()).collect()
     };
-    let known = [row_names("docs/ARCHITECTURE.md"), row_names("docs/TESTING.md")].concat();
+    let known = [row_names("docs/internals/promises.md"), row_names("docs/internals/testing.md")].concat();
     let is_citation = |word: &str| {
         let number = word.strip_prefix(['P', 'I']).unwrap_or_default();
         matches!(number.len(), 1 | 2) && number.bytes().all(|digit| digit.is_ascii_digit())

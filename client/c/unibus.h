@@ -1,4 +1,4 @@
-/* unibus for every language that can call C: the whole SDK, with its failover, its retries that store nothing twice, and
+/* unibus for every language that can call C: publish and subscribe with the SDK's failover, its retries that store nothing twice, and
  * encrypted rooms with all their checks. unibus.py beside this file is a binding in 70 lines.
  *
  * Calls wait for their answer. Text is UTF-8 and ends with a zero byte. What a function returns as `char *` is JSON and

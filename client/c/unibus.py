@@ -1,10 +1,11 @@
-"""unibus from Python, with the whole SDK behind it: nothing to install but libunibus.so (`cargo build --release`).
+"""Publishes and subscribes from Python through the Rust SDK. It needs only libunibus.so (`cargo build --release`).
 
     from unibus import Client
     client = Client("bob.identity", "client-ca.crt", "n1:7400,n2:7400,n3:7400", "keys")
     client.publish("team.secrets", b"hello")
     for message in client.subscribe("team.secrets", "earliest"):
-        print(message["user"], message["body"])
+        if "body" in message:
+            print(message["user"], message["body"])
 """
 import base64, ctypes, json, os, pathlib
 

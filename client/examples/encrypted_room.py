@@ -1,4 +1,4 @@
-"""Reads and writes an encrypted room of unibus from Python, with nothing but gRPC, Olm and docs/E2E.md.
+"""Reads and writes an encrypted room of unibus from Python, with nothing but gRPC, Olm and docs/internals/encryption.md.
 
     pip install grpcio grpcio-tools vodozemac cryptography
     python encrypted_room.py CA NODE ROOM USER
@@ -164,7 +164,7 @@ class Client:
         self.messages.Publish(request, metadata=self.metadata)
 
     def open(self, room_id, delivery):
-        """The plaintext of a message, after the checks of docs/E2E.md."""
+        """The plaintext of a message, after the checks of docs/internals/encryption.md."""
         shown, sealed = delivery.message, messages.SealedBody.FromString(delivery.message.body)
         while sealed.session_id not in self.opened:
             self.read_letters()

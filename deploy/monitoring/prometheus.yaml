@@ -5,7 +5,7 @@ global:
 
 rule_files: [alerts.yaml]
 
-# Alertmanager may hand alerts to a room (docs/GATE.md). While UnibusNoLeader fires, the bus carries none: send that one
+# Alertmanager may hand alerts to a room (docs/guides/webhooks.md). While UnibusNoLeader fires, the bus carries none: send that one
 # another way as well.
 alerting:
   alertmanagers:
@@ -14,7 +14,7 @@ alerting:
 scrape_configs:
   - job_name: unibus
     # Metrics are served on loopback, where Prometheus or an agent of it runs on each host. For other hosts see
-    # [admin] in node.toml (docs/CONFIGURATION.md), and then:
+    # [admin] in node.toml (docs/reference/configuration.md), and then:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/client-ca.crt }
     # authorization: { credentials_file: /etc/prometheus/unibus.token }

@@ -1,0 +1,45 @@
+//! The reference of error codes.
+
+use std::fmt::Write;
+
+use unibus_proto::code::{ErrorCode, Outcome, Retry};
+
+use crate::{assert_current, introduction};
+
+const HEAD: &str = "| Code | gRPC status | Retry? | Did it happen? | Meaning |\n|---|---|---|---|---|\n";
+
+fn table() -> String {
+    let mut text = HEAD.to_owned();
+    for &code in ErrorCode::ALL {
+        let again = match code.retry() {
+            Retry::Never => "no",
+            Retry::Safe => "yes",
+            Retry::AfterRepair => "after fixing the cause",
+            Retry::SameId => "with the same ids",
+        };
+        let happened = match code.outcome() {
+            Outcome::None => "no",
+            Outcome::Unknown => "perhaps",
+        };
+        let grpc = upper_snake(&format!("{:?}", code.grpc()));
+        writeln!(text, "| `{code}` | {grpc} | {again} | {happened} | {} |", code.meaning()).unwrap();
+    }
+    text
+}
+
+fn upper_snake(name: &str) -> String {
+    let mut text = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && !text.is_empty() {
+            text.push('_');
+        }
+        text.push(letter.to_ascii_uppercase());
+    }
+    text
+}
+
+#[test]
+fn the_docs_have_each_code_with_its_three_answers() {
+    let path = "docs/reference/errors.md";
+    assert_current(path, &(introduction(path) + &table()));
+}
