@@ -110,7 +110,11 @@ impl<E: Env> RaftLogReader<TypeConfig<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start..end, READ_BYTES_MAX).await
+        let entries = self.read(start..end, READ_BYTES_MAX).await?;
+        // openraft 0.10.0-alpha.37 may purge entries that a closed replication stream is still reading, and would
+        // send the remaining ones as if they began at `start`. It treats an empty result as a heartbeat.
+        let is_purged = entries.first().is_some_and(|first| first.log_id.index != start);
+        Ok(if is_purged { Vec::new() } else { entries })
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl futures::Stream<Item = io::Result<Entry>> + OptionalSend

@@ -4,16 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::StorageError;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftLogReader, StorageError};
 use tempfile::TempDir;
-use unibus_proto::id::{ClusterId, GroupId};
+use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_raft_store::log::LogStore;
 use unibus_raft_store::replica::{Replica, ReplicaConfig};
 use unibus_raft_store::segment::FileOwner;
 use unibus_raft_store::state::StateMachine;
 use unibus_raft_store::testing::TestEnv;
-use unibus_raft_store::types::TypeConfig;
+use unibus_raft_store::types::{Entry, Payload, TypeConfig, log_id};
 use unibus_raft_store::wal::{Wal, WalConfig};
 
 type Config = TypeConfig<TestEnv>;
@@ -56,4 +57,18 @@ fn openrafts_suite_passes() {
     };
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(suite).expect("a thread");
     thread.join().expect("the suite passes");
+}
+
+#[tokio::test]
+async fn a_replication_stream_gets_no_later_entries_in_place_of_purged_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = Builder { dir: dir.path().into(), next: AtomicU64::new(1) };
+    let (_dir, mut log, _machine) = Box::pin(builder.build()).await.unwrap();
+    let id = |index| log_id(1, NodeId(1), index);
+    log.blocking_append((0..10).map(|index| Entry { log_id: id(index), payload: Payload::Blank })).await.unwrap();
+
+    log.purge(id(4)).await.unwrap();
+
+    assert_eq!(log.limited_get_log_entries(3, 10).await.unwrap().len(), 0);
+    assert_eq!(log.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
 }

@@ -109,11 +109,15 @@ pub fn encode_append<E: Env>(rpc: &AppendEntriesRequest<C<E>>) -> peer::AppendRe
 }
 
 pub fn decode_append<E: Env>(rpc: peer::AppendRequest) -> Result<AppendEntriesRequest<C<E>>, CodecError> {
+    let vote = decode_vote(required(rpc.vote.as_ref(), "vote of an append")?);
+    // A deposed leader with openraft 0.10.0-alpha.37 may send its successor's commit index under its own vote. The
+    // follower would then apply entries that the successor has overwritten.
+    let leader_commit = rpc.committed.as_ref().map(decode_log_id).filter(|id| id.leader_id <= vote.leader_id);
     Ok(AppendEntriesRequest {
-        vote: decode_vote(required(rpc.vote.as_ref(), "vote of an append")?),
+        vote,
         prev_log_id: rpc.previous.as_ref().map(decode_log_id),
         entries: rpc.entries.into_iter().map(decode_entry).collect::<Result<_, _>>()?,
-        leader_commit: rpc.committed.as_ref().map(decode_log_id),
+        leader_commit,
     })
 }
 
