@@ -294,6 +294,35 @@ impl fmt::Display for NetError {
 
 impl std::error::Error for NetError {}
 
+/// The transport's measurements of the path to a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct PathStats {
+    /// The shortest smoothed round trip of the last few seconds.
+    pub round_trip: Duration,
+    /// The share of recent packets that were lost, from 0 to 1.
+    pub loss: f64,
+    /// Bytes per second that this node has recently sent.
+    pub send_rate: u64,
+}
+
+impl PathStats {
+    /// Creates the measurements of a path.
+    pub fn new(round_trip: Duration, loss: f64, send_rate: u64) -> Self {
+        Self { round_trip, loss, send_rate }
+    }
+}
+
+/// The result of [`FrameRx::recv_or_progress`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Received {
+    /// The next frame; `None` after the peer has finished the stream.
+    Frame(Option<Bytes>),
+    /// This number of further bytes of an incomplete frame.
+    Progress(usize),
+}
+
 /// A bidirectional stream of frames, as its two halves.
 pub type Duplex<N> = (<N as Net>::Tx, <N as Net>::Rx);
 
@@ -317,18 +346,37 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn set_peers(&self, peers: BTreeMap<NodeId, String>) {
         drop(peers);
     }
+    /// The latest measurements of the path to a peer; `None` before the first connection. Timeouts and windows
+    /// follow them, but no promise depends on them.
+    fn path(&self, _peer: NodeId) -> Option<PathStats> {
+        None
+    }
+    /// True if the peer spoke only the first revision of the peer protocol when this node last connected to it.
+    fn is_legacy(&self, _peer: NodeId) -> bool {
+        false
+    }
 }
 
 /// The sending half of a stream.
 pub trait FrameTx: Send + Sync + 'static {
     /// Sends one frame made of `parts`; waits while the peer's window is full.
     fn send(&mut self, parts: Vec<Bytes>) -> impl Future<Output = Result<(), NetError>> + Send;
+    /// Sends a frame that resembles the previous one sent by this method, so that the transport may compress it.
+    /// The frame must hold no secrets, as its compressed length reveals something about its content.
+    fn send_repetitive(&mut self, frame: Bytes) -> impl Future<Output = Result<(), NetError>> + Send {
+        self.send(vec![frame])
+    }
     /// Ends the stream in order. Dropping it without this resets the stream.
     fn finish(&mut self) -> impl Future<Output = Result<(), NetError>> + Send;
 }
 
 /// The receiving half of a stream.
 pub trait FrameRx: Send + Sync + 'static {
-    /// Waits for the next frame; `None` after the peer has finished the stream.
+    /// Waits for the next frame; `None` after the peer has finished the stream. Cancel safe.
     fn recv(&mut self) -> impl Future<Output = Result<Option<Bytes>, NetError>> + Send;
+    /// Like [`recv`](Self::recv), but may also return when a part of a frame has arrived. Streams of
+    /// [legacy](Net::is_legacy) peers never do, since those peers cannot be told of progress.
+    fn recv_or_progress(&mut self) -> impl Future<Output = Result<Received, NetError>> + Send {
+        async { self.recv().await.map(Received::Frame) }
+    }
 }

@@ -13,13 +13,14 @@ use openraft::{RaftState, ReadPolicy, ServerState};
 use tokio::sync::{Semaphore, mpsc};
 use unibus_machine::StoredDelivery;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId, RoomId};
-use unibus_proto::log;
 use unibus_proto::position::Sequence;
+use unibus_proto::{log, peer};
 
+use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Env, WatchReceiver, timeout};
 use crate::error::StoreError;
 use crate::mutants;
-use crate::network::{Delays, Followers};
+use crate::network::{Followers, GroupPeers};
 use crate::replica::{AppliedEntry, GroupMachine, LogSynced, Replica};
 use crate::segment::{SegmentEntry, TimelineError};
 use crate::snapshot::SnapshotData;
@@ -134,9 +135,7 @@ pub(crate) struct Inner<E: Env> {
     pub space: Arc<Space<E>>,
     pub waits: Waits,
     pub followers: Arc<Followers<E>>,
-    pub delays: Arc<Delays<E>>,
-    pub heartbeat: Duration,
-    pub election_max: Duration,
+    pub peers: Arc<GroupPeers<E>>,
 }
 
 impl<E: Env> Clone for Group<E> {
@@ -184,6 +183,18 @@ impl<E: Env> Group<E> {
     /// Returns the index that a linearizable read must wait for. By then, a majority of the voters has
     /// confirmed that this node leads, in answer to requests that were sent after the call.
     pub async fn read_index(&self) -> Result<u64, ProposeError> {
+        self.read_index_for(None).await
+    }
+
+    /// The vote that this node holds now, for the leader's [`read_index_for`](Self::read_index_for).
+    pub async fn current_vote(&self) -> Option<peer::Vote> {
+        self.0.raft.with_raft_state(|state| encode_vote(state.vote_ref())).await.ok()
+    }
+
+    /// Like [`read_index`](Self::read_index), for a read on another node. `reader` names that node and a vote that
+    /// it held after the read began. If that vote is this leader's, the node counts towards the majority, so that
+    /// a group of three needs no further round trip.
+    pub async fn read_index_for(&self, reader: Option<(NodeId, peer::Vote)>) -> Result<u64, ProposeError> {
         if mutants::is("reads-by-openraft") {
             return self.read_index_by_openraft().await;
         }
@@ -193,14 +204,15 @@ impl<E: Env> Group<E> {
         let not_leader = |leader| ProposeError::NotLeader { leader };
         let Leading { vote, membership, read_index } = leading.map_err(not_leader)?;
         if !mutants::is("reads-unconfirmed") {
-            self.0.followers.confirm(vote, &membership).await.map_err(not_leader)?;
+            let follower = reader.filter(|(_, held)| decode_vote(held) == vote).map(|(node, _)| node);
+            self.0.followers.confirm(vote, &membership, follower).await.map_err(not_leader)?;
         }
         Ok(read_index)
     }
 
     /// The same through openraft. Version 0.10.0-alpha.37 credits an answer to the newest request that ends
-    /// with the same entry, so a leader that stood still confirms itself by answers from before. Once a
-    /// version passes the simulator under this planted bug, it can replace [`read_index`](Self::read_index).
+    /// with the same entry, so a leader that stood still confirms itself by answers from before. So does
+    /// a leader whose heartbeats are answered late (`network/heartbeats.rs`). It serves only as a planted bug.
     async fn read_index_by_openraft(&self) -> Result<u64, ProposeError> {
         match self.0.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.log_id().index),

@@ -6,11 +6,14 @@ use openraft::ServerState;
 use openraft::raft::TransferLeaderRequest;
 use unibus_proto::id::NodeId;
 
+use crate::distance::{allowance, extra_depth};
 use crate::env::{Env, Instant, WatchReceiver};
 use crate::group::Group;
 
 /// Most entries that a voter may lag behind to be handed the leadership; it would have to catch up first.
 const TRANSFER_LAG_MAX: u64 = 64;
+/// Bytes that a distant voter may always lack: a quarter of a second at 1 Mbit/s.
+const TRANSFER_LAG_BYTES: u64 = 32 << 10;
 
 impl<E: Env> Group<E> {
     /// Hands the leadership to `to`. Refuses if that cannot succeed, since openraft would try for ever.
@@ -47,12 +50,21 @@ impl<E: Env> Group<E> {
     /// follower waits for the end of the leader's lease, then for its own timeout.
     pub fn fall_silent(&self) -> Duration {
         self.0.followers.keep_silent(true);
-        3 * self.0.election_max
+        3 * self.0.peers.transport.timing.election_max + 2 * allowance(self.round_trip_max())
     }
 
     /// Ends [`fall_silent`](Self::fall_silent).
     pub fn speak(&self) {
         self.0.followers.keep_silent(false);
+    }
+
+    /// The number of elections that this node has taken part in within `time`, up to 16. Hand-overs do not count.
+    pub fn elections_within(&self, time: Duration) -> usize {
+        self.0.peers.elections.count_within(time)
+    }
+
+    fn round_trip_max(&self) -> Duration {
+        self.members().map(|(node, _)| self.0.peers.transport.round_trip(node)).max().unwrap_or_default()
     }
 
     fn check_transfer(&self, to: NodeId) -> Result<(), String> {
@@ -68,12 +80,21 @@ impl<E: Env> Group<E> {
             return refused("a membership change is under way".into());
         }
         let matched = metrics.replication.as_ref().and_then(|matched| *matched.get(&to)?).map(|id| id.index);
-        if matched.unwrap_or(0) + TRANSFER_LAG_MAX < metrics.last_log_index.unwrap_or(0) {
+        let transport = &self.0.peers.transport;
+        let in_flight = extra_depth(transport.round_trip(to)) as u64;
+        if matched.unwrap_or(0) + in_flight + TRANSFER_LAG_MAX < metrics.last_log_index.unwrap_or(0) {
             return refused(format!("its log is at {matched:?}, the end is {:?}", metrics.last_log_index));
+        }
+        // The voter waits only for an election timeout for the rest of the log. After that, the group has no leader.
+        let time = transport.round_trip(to) + transport.timing.election_min / 2;
+        let in_time = self.0.peers.progress.link_rate(to, time) as f64 * time.as_secs_f64();
+        let missing = self.0.log.bytes_after(matched.unwrap_or(0));
+        if in_flight > 0 && missing > TRANSFER_LAG_BYTES + in_time as u64 {
+            return refused(format!("{missing} bytes of the log are still on their way to it; try again"));
         }
         let heard = metrics.heartbeat.as_ref().and_then(|heard| *heard.get(&to)?);
         match heard.map(|heard| heard.elapsed()) {
-            Some(age) if age <= 2 * self.0.heartbeat => Ok(()),
+            Some(age) if age <= 2 * transport.timing.heartbeat + transport.allowance(to) => Ok(()),
             age => refused(format!("it was heard {age:?} ago, expected within two heartbeats")),
         }
     }

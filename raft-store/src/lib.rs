@@ -11,12 +11,14 @@
 //! - [`export`]: snapshots for a backup;
 //! - [`repair`]: fetches what is damaged on the disk from the other nodes;
 //! - [`stream`]: the opening of streams between nodes; `network`: openraft's messages over them;
+//! - [`distance`]: timeouts and pipeline depths that follow the round trip; [`meter`]: recent bytes;
 //! - [`durations`]: histograms of how long commits and writes take;
 //! - [`space`]: the free space of the disk, and the limits that follow from it;
 //! - [`group`], [`membership`], `leadership`, [`store`]: the interface for the rest of the node.
 
 pub mod checkpoint;
 pub mod codec;
+pub mod distance;
 pub mod durations;
 pub mod env;
 pub mod error;
@@ -30,11 +32,13 @@ mod inspect;
 mod leadership;
 pub mod log;
 pub mod membership;
+pub mod meter;
 pub mod mutants;
 mod network;
 pub mod repair;
 pub mod replica;
 pub mod rounds;
+mod runtime;
 pub mod segment;
 pub mod snapshot;
 pub mod space;

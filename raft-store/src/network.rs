@@ -1,15 +1,16 @@
 //! Raft between the nodes: openraft's messages over the streams of [`Net`](crate::env::Net).
 //!
-//! Each group has, per peer, one long-lived append stream with a bounded window, control streams for votes,
-//! heartbeats and hand-overs (so that small requests do not wait behind large ones), and a bulk stream for
-//! each snapshot. Failures are reported as `Unreachable`, so that openraft backs off.
+//! Each group has, per peer, one long-lived append stream with a bounded window, control streams for votes and
+//! hand-overs (so that small requests do not wait behind large ones), and a bulk stream for each snapshot. The
+//! heartbeats of all groups share a stream. Failures are reported as `Unreachable`, so that openraft backs off.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
@@ -19,69 +20,79 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
-use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::stream_open::Purpose;
 
-use crate::env::{Duplex, Env, Lane};
-use crate::identity::Identity;
+use crate::codec::{decode_log_id, encode_log_id, encode_vote};
+use crate::env::{Env, Lane, Net, sleep};
+use crate::mutants;
 use crate::replica::Replica;
 use crate::snapshot::SnapshotData;
 use crate::state::Snapshot;
-use crate::stream::{StreamError, open_stream_to};
+use crate::stream::open_stream_to;
 use crate::types::{Member, TypeConfig, Vote};
+use crate::wal::GroupLog;
 
 mod append;
 mod control;
 mod delays;
+mod elections;
 mod followers;
+mod heartbeats;
 mod lazy_followers;
 mod message;
 mod pace;
 #[cfg(test)]
 mod pipes;
+mod position;
+mod progress;
 mod receive;
 mod serve;
 mod transfer;
+mod transport;
 
-pub(crate) use delays::Delays;
 pub(crate) use followers::Followers;
-pub(crate) use pace::Pace;
-pub(crate) use serve::serve;
+pub(crate) use serve::{serve, serve_heartbeats};
+pub(crate) use transport::Transport;
 
-use control::ControlLink;
+use append::{AppendLink, Context, Parking};
+use control::{ControlLink, response};
+use elections::Elections;
+use heartbeats::LatestAnswer;
 use lazy_followers::LazyFollowers;
+use position::Position;
+use progress::Progress;
 
-/// Requests on an append stream that may wait for their answers. A larger window gains nothing at the
-/// latencies of a LAN and takes more memory.
+/// Requests on an append stream that may wait for their answers between local nodes, where a larger window gains
+/// nothing.
 const WINDOW: usize = 4;
+/// Pause after a failure to open an append stream, which openraft would retry at once.
+const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
 type RpcResult<E, T> = Result<T, RPCError<TypeConfig<E>>>;
+type PerPeer<T> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<T>>>;
 
 /// Creates the clients of one group.
 pub struct Network<E: Env> {
-    shared: Arc<Shared<E>>,
+    peers: Arc<GroupPeers<E>>,
 }
 
-type Links<E> = BTreeMap<(NodeId, StreamKind), Arc<ControlLink<E>>>;
-
-struct Shared<E: Env> {
-    env: E,
-    identity: Identity,
+/// The state that the clients and the served streams of one group share.
+pub(crate) struct GroupPeers<E: Env> {
+    pub transport: Arc<Transport<E>>,
+    pub elections: Elections<E>,
+    pub progress: Arc<Progress<E>>,
     group: GroupId,
     /// The source of snapshots.
     replica: Arc<Replica<E>>,
-    /// Time without an answer after which an append stream counts as dead.
-    progress: Duration,
-    /// Limits the rate of all snapshots that this node sends.
-    pace: Arc<Pace<E>>,
+    log: GroupLog<E>,
     lazy_followers: Arc<LazyFollowers>,
-    delays: Arc<Delays<E>>,
-    /// Control streams for votes and, separately, for heartbeats: a lost answer to one must not delay the
-    /// other.
-    links: Mutex<Links<E>>,
+    links: PerPeer<ControlLink<E>>,
+    /// Number of snapshots that were sent. A snapshot changes a follower's [`Position`].
+    snapshots_sent: AtomicU64,
 }
 
 /// The traffic of a group's stream.
@@ -97,37 +108,61 @@ pub(crate) enum StreamKind {
 
 /// A client of one group to one peer.
 pub struct Client<E: Env> {
-    shared: Arc<Shared<E>>,
+    peers: Arc<GroupPeers<E>>,
     peer: NodeId,
     member: Member,
     kind: StreamKind,
+    /// The vote under which openraft created the client; replication ends with that leadership.
+    vote: Option<Vote>,
+    latest_heartbeat: Arc<LatestAnswer<E>>,
+    parking: Parking<E>,
+    /// The value of [`GroupPeers::snapshots_sent`] when the append stream was last used.
+    snapshots_seen: u64,
 }
 
 impl<E: Env> Network<E> {
-    /// Creates the network of `group`, with `replica` as its replica on this node.
+    /// Creates the network of `group`, with its `replica` and `log` on this node.
     pub(crate) fn new(
-        env: E,
-        identity: Identity,
+        transport: Arc<Transport<E>>,
         group: GroupId,
         replica: Arc<Replica<E>>,
-        progress: Duration,
-        pace: Arc<Pace<E>>,
-        delays: Arc<Delays<E>>,
+        log: GroupLog<E>,
     ) -> Self {
-        let lazy_followers = Arc::new(LazyFollowers::new(identity.node));
-        let links = Mutex::new(BTreeMap::new());
-        Self {
-            shared: Arc::new(Shared { env, identity, group, replica, progress, pace, lazy_followers, delays, links }),
-        }
+        let peers = GroupPeers {
+            elections: Elections::new(),
+            progress: Arc::new(Progress::new(transport.meters.clone())),
+            lazy_followers: Arc::new(LazyFollowers::new(transport.identity.node)),
+            links: Mutex::default(),
+            snapshots_sent: AtomicU64::new(0),
+            transport,
+            group,
+            replica,
+            log,
+        };
+        Self { peers: Arc::new(peers) }
+    }
+
+    /// The state that the clients share with the rest of the group.
+    pub(crate) fn peers(&self) -> Arc<GroupPeers<E>> {
+        self.peers.clone()
     }
 
     /// The leader's own questions to the followers, and its control over what they are sent.
     pub(crate) fn followers(&self) -> Arc<Followers<E>> {
-        Arc::new(Followers::new(self.shared.clone()))
+        Arc::new(Followers::new(self.peers()))
     }
 
     fn client(&self, peer: NodeId, member: Member, kind: StreamKind) -> Client<E> {
-        Client { shared: self.shared.clone(), peer, member, kind }
+        Client {
+            peers: self.peers(),
+            peer,
+            member,
+            kind,
+            vote: self.peers.log.state().vote,
+            latest_heartbeat: Arc::default(),
+            parking: Arc::default(),
+            snapshots_seen: 0,
+        }
     }
 }
 
@@ -147,21 +182,115 @@ impl<E: Env> RaftNetworkFactory<TypeConfig<E>> for Network<E> {
     }
 }
 
+impl<E: Env> GroupPeers<E> {
+    fn stream(&self) -> peer::GroupStream {
+        peer::GroupStream { group: self.group.0 }
+    }
+
+    /// Sends a small request and waits for its answer.
+    async fn call(&self, (peer, member): (NodeId, Member), request: Request) -> Result<Response, String> {
+        let link = self.links.lock().entry((peer, member.directory)).or_default().clone();
+        let open = || self.transport.open((peer, member), Purpose::Control(self.stream()), Lane::Control);
+        let request = peer::RaftRequest { request: Some(request) };
+        self.transport.answered(peer, link.call(open, &request)).await.and_then(response)
+    }
+
+    async fn heartbeat(
+        self: Arc<Self>,
+        (peer, member): (NodeId, Member),
+        append: peer::AppendRequest,
+    ) -> Result<Response, String> {
+        if self.transport.env.net().is_legacy(peer) {
+            let sent_ms = Some(self.transport.delays.stamp());
+            return self.call((peer, member), Request::Append(peer::AppendRequest { sent_ms, ..append })).await;
+        }
+        heartbeats::send(&self.transport, (peer, member), self.group, append).await
+    }
+
+    /// Records a vote that this node asks of `peer` or has granted to it, and gives the election time to end.
+    fn note_vote(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
+        self.elections.hold(self.transport.allowance(peer));
+        if !request.leadership_transfer {
+            self.elections.count(request.vote.leader_id.term);
+        }
+    }
+
+    /// True if this node has accepted a later vote than that of the leader of `vote`.
+    fn is_superseded(&self, vote: &Vote) -> bool {
+        self.log.state().vote.is_some_and(|own| own.leader_id > vote.leader_id)
+    }
+}
+
 impl<E: Env> Client<E> {
-    async fn open(&self, purpose: fn(peer::GroupStream) -> Purpose, lane: Lane) -> Result<Duplex<E::Net>, StreamError> {
-        let purpose = purpose(peer::GroupStream { group: self.shared.group.0 });
-        let to = (self.peer, self.member.directory);
-        open_stream_to(&self.shared.env, &self.shared.identity, to, purpose, lane).await
+    async fn call(&self, request: Request) -> RpcResult<E, Response> {
+        self.peers.call((self.peer, self.member), request).await.map_err(unreachable)
     }
 
-    fn link(&self) -> Arc<ControlLink<E>> {
-        let mut links = self.shared.links.lock();
-        links.entry((self.peer, self.kind)).or_default().clone()
+    /// Returns the append stream of the previous session, or a new one.
+    async fn append_link(&mut self) -> Result<AppendLink<E>, String> {
+        let snapshots = self.peers.snapshots_sent.load(Ordering::SeqCst);
+        let is_current = std::mem::replace(&mut self.snapshots_seen, snapshots) == snapshots;
+        let parked = self.parking.lock().take();
+        if let Some(link) = parked.filter(|_| is_current) {
+            return Ok(link);
+        }
+
+        let transport = &self.peers.transport;
+        let open = transport.open((self.peer, self.member), Purpose::Append(self.peers.stream()), Lane::Log);
+        let duplex = transport.answered(self.peer, async { open.await.map_err(|error| error.to_string()) }).await?;
+        // The follower spends this round trip on admitting the stream anyway.
+        Ok(AppendLink::new(duplex, self.locate().await?))
     }
 
-    async fn call(&self, request: Request, option: &RPCOption) -> RpcResult<E, Response> {
-        let open = || self.open(Purpose::Control, Lane::Control);
-        self.link().call(open, request, option.soft_ttl()).await.map_err(unreachable)
+    /// Asks the follower for its position; `None` if openraft has to search for it.
+    async fn locate(&self) -> Result<Option<Position>, String> {
+        let GroupPeers { transport, log, .. } = &*self.peers;
+        let run_ends = position::run_ends(log).iter().map(encode_log_id).collect();
+        // Checked after the log was read: a later leader may have changed it.
+        let leading = self
+            .vote
+            .filter(|vote| vote.leader_id.node_id == transport.identity.node && !self.peers.is_superseded(vote));
+        let Some(vote) = leading.filter(|_| !transport.env.net().is_legacy(self.peer)) else { return Ok(None) };
+
+        // openraft creates replication clients once a majority has granted the vote, but before it saves that fact.
+        let vote = Some(encode_vote(&Vote { committed: true, ..vote }));
+        let request = peer::LocateRequest { vote, run_ends, sent_ms: transport.delays.stamp() };
+        Ok(match self.peers.call((self.peer, self.member), Request::Locate(request)).await? {
+            Response::Located(found) => {
+                Some(Position { matched: found.matched.as_ref().map(decode_log_id), missing_from: found.missing_from })
+            }
+            _ => None,
+        })
+    }
+
+    /// Runs one of openraft's replication sessions: a probe, or the stream of all further entries.
+    async fn session<S>(&mut self, input: S, option: RPCOption) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Send + Unpin + 'static,
+    {
+        self.peers.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
+        let link = match self.append_link().await {
+            Ok(link) => link,
+            Err(why) => {
+                sleep::<E>(REOPEN_PAUSE).await;
+                return Err(unreachable(why));
+            }
+        };
+
+        let peers = self.peers.clone();
+        let context = Context {
+            env: peers.transport.env.clone(),
+            follower: self.peer,
+            slot: peers.lazy_followers.enter(self.peer),
+            delays: peers.transport.delays.clone(),
+            progress: peers.progress.clone(),
+            parking: self.parking.clone(),
+            silence_max: append::SILENCE_MAX.max(peers.transport.timing.election_max),
+        };
+        // openraft 0.10.0-alpha.37 reads the commit index after it has checked that it still leads, so the index may
+        // be a later leader's. That leader's vote is saved before its commits are known here.
+        let input = input.take_while(move |request| std::future::ready(!peers.is_superseded(&request.vote)));
+        Ok(Box::pin(append::stream(link, input, context)))
     }
 }
 
@@ -173,10 +302,14 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: AppendEntriesRequest<TypeConfig<E>>,
         option: RPCOption,
     ) -> RpcResult<E, AppendEntriesResponse<TypeConfig<E>>> {
-        self.shared.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
-        let sent_ms = Some(self.shared.delays.stamp());
-        let append = peer::AppendRequest { sent_ms, ..message::encode_append(&rpc) };
-        let response = self.call(Request::Append(append), &option).await?;
+        self.peers.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
+        let heartbeat = self.peers.clone().heartbeat((self.peer, self.member), message::encode_append(&rpc));
+        let age_max = match mutants::is("late-heartbeats-lost") {
+            true => Duration::ZERO,
+            false => self.peers.transport.timing.heartbeat + self.peers.transport.allowance(self.peer),
+        };
+        let response =
+            self.latest_heartbeat.answer(heartbeat, option.soft_ttl(), age_max).await.map_err(unreachable)?;
         message::decode_append_response(response).map_err(unreachable)
     }
 
@@ -191,33 +324,29 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         if self.kind == StreamKind::Heartbeat {
             return openraft::network::stream_append_sequential(self, input, option);
         }
-        Box::pin(async move {
-            self.shared.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
-            let duplex = self.open(Purpose::Append, Lane::Log).await.map_err(unreachable)?;
-            let slot = self.shared.lazy_followers.enter(self.peer);
-            let Shared { progress, delays, .. } = &*self.shared;
-            let stream: BoxStream<'s, _> =
-                Box::pin(append::stream::<E, S>(duplex, input, *progress, slot, delays.clone()));
-            Ok(stream)
-        })
+        // The set-up is part of the stream, because openraft cancels only the stream when a leadership ends.
+        let answers: BoxStream<'s, _> = Box::pin(futures::stream::once(self.session(input, option)).try_flatten());
+        Box::pin(std::future::ready(Ok(answers)))
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig<E>>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
-        let response = self.call(Request::Vote(message::encode_vote_request(&rpc)), &option).await?;
+        self.peers.note_vote(self.peer, &rpc);
+        let response = self.call(Request::Vote(message::encode_vote_request(&rpc))).await?;
         message::decode_vote_response(response).map_err(unreachable)
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig<E>>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
+        self.peers.elections.released().await.map_err(unreachable)?;
         // An unreachable peer must be an error and never a grant, or an isolated node would elect itself.
-        let response = self.call(Request::PreVote(message::encode_vote_request(&rpc)), &option).await?;
+        let response = self.call(Request::PreVote(message::encode_vote_request(&rpc))).await?;
         message::decode_vote_response(response).map_err(unreachable)
     }
 
@@ -230,9 +359,13 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
     ) -> Result<SnapshotResponse<TypeConfig<E>>, StreamingError<TypeConfig<E>>> {
         let cancel = std::pin::pin!(cancel);
         let send = std::pin::pin!(async {
-            let duplex = self.open(Purpose::Snapshot, Lane::Bulk).await.map_err(|e| e.to_string())?;
-            let Shared { env, replica, pace, .. } = &*self.shared;
-            transfer::send(env, &replica.segments, pace, duplex, &vote, &snapshot.snapshot).await
+            let Transport { env, identity, pace, .. } = &*self.peers.transport;
+            let purpose = Purpose::Snapshot(self.peers.stream());
+            let opened = open_stream_to(env, identity, (self.peer, self.member.directory), purpose, Lane::Bulk).await;
+            let duplex = opened.map_err(|error| error.to_string())?;
+            let sent = transfer::send(env, &self.peers.replica.segments, pace, duplex, &vote, &snapshot.snapshot).await;
+            self.peers.snapshots_sent.fetch_add(1, Ordering::SeqCst);
+            sent
         });
         match futures::future::select(cancel, send).await {
             futures::future::Either::Left((closed, _)) => Err(closed.into()),
@@ -245,9 +378,9 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig<E>>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<E, TransferLeaderResponse<TypeConfig<E>>> {
-        let response = self.call(Request::Transfer(message::encode_transfer(&req)), &option).await?;
+        let response = self.call(Request::Transfer(message::encode_transfer(&req))).await?;
         message::decode_transfer_response(&req, response).map_err(unreachable)
     }
 

@@ -1,10 +1,24 @@
 //! Shared rounds for a question that many callers ask at once. An answer counts only for callers who asked
 //! before its round began; later ones get the answer of the next round.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::distance::extra_depth;
+use crate::env::{Env, spawn, timeout};
+
+/// Maximum number of rounds in flight between distant nodes. A caller waits for at most this fraction of a round
+/// trip before its round begins.
+const OVERLAP_MAX: u32 = 6;
 
 /// The waiting callers of one question. The caller that starts the rounds runs them until nobody waits.
-pub struct Rounds<C>(Mutex<State<C>>);
+pub struct Rounds<C> {
+    state: Mutex<State<C>>,
+    in_flight: Arc<Semaphore>,
+}
 
 struct State<C> {
     running: bool,
@@ -13,7 +27,8 @@ struct State<C> {
 
 impl<C> Default for Rounds<C> {
     fn default() -> Self {
-        Self(Mutex::new(State { running: false, waiting: Vec::new() }))
+        let state = Mutex::new(State { running: false, waiting: Vec::new() });
+        Self { state, in_flight: Arc::new(Semaphore::new(OVERLAP_MAX as usize)) }
     }
 }
 
@@ -34,8 +49,36 @@ impl<C> Rounds<C> {
         std::mem::take(&mut state.waiting)
     }
 
+    /// Runs rounds until nobody `waits`: one after another between local nodes, overlapping between distant ones.
+    pub async fn run<E: Env, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        round_trip: impl Fn() -> Duration,
+        waits: impl Fn(&C) -> bool,
+        round: impl Fn(Vec<C>) -> F,
+    ) {
+        while let Ok(permit) = self.in_flight.clone().acquire_owned().await {
+            let callers = self.take(&waits);
+            if callers.is_empty() {
+                return;
+            }
+            let round = round(callers);
+            let round_trip = round_trip();
+            if extra_depth(round_trip) == 0 {
+                round.await;
+                continue;
+            }
+
+            let (running, finished) = oneshot::channel::<()>();
+            spawn::<E>(async move {
+                round.await;
+                drop((running, permit));
+            });
+            timeout::<E, _>(round_trip / OVERLAP_MAX, finished).await;
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State<C>> {
-        self.0.lock()
+        self.state.lock()
     }
 }
 

@@ -11,13 +11,13 @@ use tokio::sync::{RwLock, Semaphore};
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::peer::stream_open::Purpose;
 
-use crate::env::{Clock, Disk, Duplex, Env, WatchReceiver, sleep, spawn};
+use crate::env::{Clock, Disk, Duplex, Env, WatchReceiver, pause, sleep, spawn, timeout};
 use crate::error::{Barred, StoreError, io_at};
 use crate::faults::Faults;
 use crate::group::{Group, Inner, Role};
 use crate::identity::{Agreed, Identity, WAL_DIR};
 use crate::log::LogStore;
-use crate::network::{self, Delays, Network, Pace, StreamKind};
+use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
 use crate::replica::{CheckpointTurn, LogSynced, Replica, log_synced};
 use crate::segment::FileOwner;
@@ -83,12 +83,10 @@ impl<E: Env> Store<E> {
         let build = Arc::new(Semaphore::new(1));
         let stop = Arc::new(Watched::<E, bool>::new(false));
         let checkpoint = CheckpointTurn::default();
-        let pace = Arc::new(Pace::new(config.snapshot_bytes_per_second));
         let space = Arc::new(Space::measure(env.clone(), config.dir.clone(), config.space).await);
         spawn::<E>(space.clone().watch(wal.clone(), stop.subscribe()));
         let waits = Waits::default();
-        // By then a follower may stand for election.
-        let delays = Arc::new(Delays::new(env.clock().now_ms(), 2 * config.raft.heartbeat));
+        let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
         let opening = Opening {
             env,
             identity,
@@ -96,11 +94,10 @@ impl<E: Env> Store<E> {
             raft_config,
             faults,
             build,
-            pace,
             checkpoint,
             space,
             waits,
-            delays,
+            transport,
             repair,
             stop: stop.clone(),
         };
@@ -111,6 +108,11 @@ impl<E: Env> Store<E> {
         let (log_bytes, file_bytes) = (opening.config.trim_log_bytes(), opening.config.wal.file_bytes);
         witness.compare(&known, &groups);
         spawn::<E>(stand_for_election(groups.values().cloned().collect(), witness.barred(), stop.subscribe()));
+        spawn::<E>(trigger_heartbeats(
+            groups.values().cloned().collect(),
+            opening.config.raft.heartbeat,
+            stop.subscribe(),
+        ));
         if let Some(meta) = groups.get(&GroupId::META) {
             spawn::<E>(witness.clone().watch(meta.clone(), stop.subscribe()));
         }
@@ -169,27 +171,44 @@ impl<E: Env> Store<E> {
                 tracing::warn!(%peer, "a node fetches what is damaged on its disk");
                 return drop(self.0.repair.serve(duplex).await);
             }
+            Purpose::Heartbeats(_) => return self.serve_heartbeats(peer, duplex).await,
             Purpose::Logs(_) => return self.serve_logs(peer, duplex).await,
             Purpose::Node(_) | Purpose::Ephemeral(_) | Purpose::Formation(_) | Purpose::Join(_) => return,
         };
         let Some(group) = self.group(GroupId(group)) else {
             return tracing::warn!(%peer, group, "peer opened a stream of a group that this node does not have");
         };
+        let serve = async {
+            self.0.witness.admit(peer, &group.0, kind).await?;
+            network::serve(&group.0, kind, peer, duplex).await.map_err(|error| error.to_string())
+        };
+        self.while_taking_part(peer, Box::pin(serve)).await;
+    }
+
+    async fn serve_heartbeats(&self, peer: NodeId, duplex: Duplex<E::Net>) {
+        let admitted = |id| async move {
+            let group = self.group(id).ok_or_else(|| format!("this node has no group {id}"))?;
+            self.0.witness.admit(peer, &group.0, StreamKind::Heartbeat).await?;
+            Ok(group)
+        };
+        let serve =
+            async { network::serve_heartbeats(peer, duplex, admitted).await.map_err(|error| error.to_string()) };
+        self.while_taking_part(peer, serve).await;
+    }
+
+    /// Serves a stream until it ends, the store stops or this node is barred.
+    async fn while_taking_part(&self, peer: NodeId, serve: impl Future<Output = Result<(), String>>) {
         let _serving = self.0.serving.read().await;
         let (mut stop, mut barred) = (self.0.stop.subscribe(), self.0.witness.barred());
         if *stop.borrow_watched() || barred.borrow_watched().is_some() {
             return;
         }
-        let serve = async {
-            self.0.witness.admit(peer, &group.0, kind).await?;
-            network::serve(&group.0, kind, peer, duplex).await.map_err(|error| error.to_string())
-        };
         tokio::select! {
             biased;
             _ = stop.changed() => {}
             _ = barred.changed() => {}
             served = serve => if let Err(error) = served {
-                tracing::debug!(%peer, group = %group.id(), %error, "raft stream ended");
+                tracing::debug!(%peer, %error, "raft stream ended");
             }
         }
     }
@@ -256,11 +275,10 @@ struct Opening<E: Env> {
     raft_config: Arc<openraft::Config>,
     faults: Faults,
     build: Arc<Semaphore>,
-    pace: Arc<Pace<E>>,
     checkpoint: CheckpointTurn,
     space: Arc<Space<E>>,
     waits: Waits,
-    delays: Arc<Delays<E>>,
+    transport: Arc<Transport<E>>,
     repair: Arc<Repair<E>>,
     stop: Arc<Watched<E, bool>>,
 }
@@ -303,18 +321,14 @@ impl<E: Env> Opening<E> {
         replica.segments.report_to(self.faults.clone());
         let synced = log_synced(log.clone());
         self.tend(&replica, &synced);
-        let progress = config.raft.election_max;
-        let (pace, delays) = (self.pace.clone(), self.delays.clone());
-        let network =
-            Network::new(self.env.clone(), self.identity, id, replica.clone(), progress, pace, delays.clone());
+        let network = Network::new(self.transport.clone(), id, replica.clone(), log.clone());
+        let peers = network.peers();
         let followers = network.followers();
         let (store, machine) = (LogStore::new(log.clone()), StateMachine::new(replica.clone(), log.clone()));
         let raft: Raft<E, StateMachine<E>> = Raft::new(node, self.raft_config.clone(), network, store, machine)
             .await
             .map_err(|fatal| StoreError::Raft { group: id, why: fatal.to_string() })?;
         followers.follow::<E>(raft.server_metrics());
-        let (build, space, heartbeat) = (self.build.clone(), self.space.clone(), config.raft.heartbeat);
-        let (waits, election_max) = (self.waits.clone(), config.raft.election_max);
         let inner = Inner {
             id,
             node,
@@ -322,13 +336,11 @@ impl<E: Env> Opening<E> {
             replica,
             synced,
             log,
-            build,
-            space,
-            waits,
+            build: self.build.clone(),
+            space: self.space.clone(),
+            waits: self.waits.clone(),
             followers,
-            delays,
-            heartbeat,
-            election_max,
+            peers,
         };
         let group = Group(Arc::new(inner));
         self.check_directory(&group)?;
@@ -399,6 +411,21 @@ async fn stand_for_election<E: Env>(
             _ = stop.changed() => return,
             changed = barred.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+/// Has all groups that this node leads send their heartbeats at the same moment, so that they share a packet.
+async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, mut stop: WatchReceiverOf<E, bool>) {
+    loop {
+        tokio::select! {
+            biased;
+            _ = stop.changed() => return,
+            () = pause::<E>(interval) => {}
+        }
+        let led = groups.iter().filter(|group| group.is_leader());
+        let triggered = futures::future::join_all(led.map(|group| async { group.0.raft.trigger().heartbeat().await }));
+        // A group with a full inbox must not delay the next heartbeats of the others.
+        timeout::<E, _>(interval / 10, triggered).await;
     }
 }
 

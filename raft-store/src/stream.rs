@@ -60,7 +60,7 @@ pub async fn open_stream<E: Env>(
     purpose: Purpose,
     lane: Lane,
 ) -> Result<Duplex<E::Net>, StreamError> {
-    open(env, identity, peer, purpose, lane).await.map(|(duplex, _)| duplex)
+    open(env, identity, (peer, None), purpose, lane).await
 }
 
 /// Opens a stream to `peer`, whose data directory must be `expected`: the same node id on another disk has
@@ -72,41 +72,91 @@ pub async fn open_stream_to<E: Env>(
     purpose: Purpose,
     lane: Lane,
 ) -> Result<Duplex<E::Net>, StreamError> {
-    let (duplex, found) = open(env, identity, peer, purpose, lane).await?;
-    if found == expected {
-        return Ok(duplex);
-    }
-    let why = format!("directory: node {peer} has directory {found}, expected {expected}");
-    Err(StreamError::Rejected { peer, why })
+    open(env, identity, (peer, Some(expected)), purpose, lane).await
 }
 
 async fn open<E: Env>(
     env: &E,
     identity: &Identity,
-    peer: NodeId,
+    (peer, expected): (NodeId, Option<DirectoryId>),
     purpose: Purpose,
     lane: Lane,
-) -> Result<(Duplex<E::Net>, DirectoryId), StreamError> {
+) -> Result<Duplex<E::Net>, StreamError> {
+    let handshake = async {
+        let (tx, mut rx) = open_eagerly(env, identity, (peer, expected), purpose, lane).await?;
+        rx.accepted().await?;
+        Ok((tx, rx.rx))
+    };
+    let silent = || NetError::Unreachable(format!("node {peer} did not answer within {} s", HANDSHAKE.as_secs()));
+    timeout::<E, _>(HANDSHAKE, handshake).await.ok_or_else(silent)?
+}
+
+/// A stream that the peer may not have accepted yet.
+pub(crate) type EagerDuplex<E> = (<<E as Env>::Net as Net>::Tx, EagerRx<E>);
+
+/// Opens a stream without waiting for the peer to accept it, so that the first request takes one round trip. The
+/// caller sets the timeout.
+pub(crate) async fn open_eagerly<E: Env>(
+    env: &E,
+    identity: &Identity,
+    (peer, expected): (NodeId, Option<DirectoryId>),
+    purpose: Purpose,
+    lane: Lane,
+) -> Result<EagerDuplex<E>, StreamError> {
     let open = peer::StreamOpen {
         cluster_id: identity.cluster.to_bytes(),
         node_id: identity.node.0,
         directory_id: identity.directory.to_bytes(),
         version: PEER_VERSION,
         agreed: identity.agreed.map(Into::into),
+        expected_directory_id: expected.map(|directory| directory.to_bytes()).unwrap_or_default(),
         purpose: Some(purpose),
     };
-    let handshake = async {
-        let (mut tx, mut rx) = env.net().connect(peer, lane).await?;
-        tx.send(vec![open.encode_to_vec().into()]).await?;
-        let accept: peer::StreamAccept = decode(rx.recv().await?)?;
+    let (mut tx, rx) = env.net().connect(peer, lane).await?;
+    tx.send(vec![open.encode_to_vec().into()]).await?;
+
+    let mut rx = EagerRx { rx, unconfirmed: Some((peer, expected)) };
+    if env.net().is_legacy(peer) {
+        // Such a peer would serve requests that are meant for another directory.
+        rx.accepted().await?;
+    }
+    Ok((tx, rx))
+}
+
+/// The receiving half of a stream from [`open_eagerly`]. A refusal is the error of the first `recv`.
+pub(crate) struct EagerRx<E: Env> {
+    rx: <E::Net as Net>::Rx,
+    /// The peer and its expected directory, until it has accepted the stream.
+    unconfirmed: Option<(NodeId, Option<DirectoryId>)>,
+}
+
+impl<E: Env> EagerRx<E> {
+    #[cfg(test)]
+    pub fn of_accepted(rx: <E::Net as Net>::Rx) -> Self {
+        Self { rx, unconfirmed: None }
+    }
+
+    async fn accepted(&mut self) -> Result<(), StreamError> {
+        let Some((peer, expected)) = self.unconfirmed else { return Ok(()) };
+        let accept: peer::StreamAccept = decode(self.rx.recv().await?)?;
+        let found = DirectoryId::from_bytes(&accept.directory_id).map_err(malformed)?;
+        if let Some(expected) = expected.filter(|expected| *expected != found) {
+            let why = format!("directory: node {peer} has directory {found}, expected {expected}");
+            return Err(StreamError::Rejected { peer, why });
+        }
         if !accept.refused.is_empty() {
             return Err(StreamError::Refused { peer, why: accept.refused });
         }
-        let directory = DirectoryId::from_bytes(&accept.directory_id).map_err(malformed)?;
-        Ok(((tx, rx), directory))
-    };
-    let silent = || NetError::Unreachable(format!("node {peer} did not answer within {} s", HANDSHAKE.as_secs()));
-    timeout::<E, _>(HANDSHAKE, handshake).await.ok_or_else(silent)?
+        self.unconfirmed = None;
+        Ok(())
+    }
+}
+
+impl<E: Env> FrameRx for EagerRx<E> {
+    async fn recv(&mut self) -> Result<Option<Bytes>, NetError> {
+        self.accepted().await.map_err(|error| NetError::Closed(error.to_string()))?;
+        self.rx.recv().await
+    }
 }
 
 /// Reads the opening of a stream and answers it. `peer` is the authenticated node id. `check` decides whether
@@ -156,6 +206,9 @@ fn check_open(own: &Identity, peer: NodeId, open: peer::StreamOpen) -> Result<(D
              replicas differ: correct it in node.toml of the node that is wrong",
             own.node
         ));
+    }
+    if !open.expected_directory_id.is_empty() && open.expected_directory_id != own.directory.to_bytes() {
+        return Err(format!("directory: this node has directory {}, the stream is meant for another", own.directory));
     }
     let directory = DirectoryId::from_bytes(&open.directory_id).map_err(|e| format!("directory: {e}"))?;
     Ok((directory, open.purpose.ok_or("purpose: the stream does not say what for")?))

@@ -36,6 +36,13 @@ impl TestEnv {
     }
 }
 
+impl<N> TestEnv<N> {
+    /// Like [`new`](TestEnv::new), with a network.
+    pub fn with_net(seed: u64, net: N) -> Self {
+        Self { net, rng: SeededRng::new(seed) }
+    }
+}
+
 impl<N: Net + Clone> Env for TestEnv<N> {
     type Rt = TokioRuntime;
     type Net = N;

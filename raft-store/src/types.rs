@@ -13,6 +13,7 @@ use unibus_proto::id::{DirectoryId, NodeId};
 use unibus_proto::log;
 
 use crate::env::Env;
+use crate::runtime::RaftRuntime;
 
 /// The openraft configuration of an environment.
 pub struct TypeConfig<E>(PhantomData<fn() -> E>);
@@ -67,7 +68,7 @@ impl<E: Env> RaftTypeConfig for TypeConfig<E> {
     type Vote = Vote;
     type Payload = Payload;
     type Entry = Entry;
-    type AsyncRuntime = E::Rt;
+    type AsyncRuntime = RaftRuntime<E::Rt>;
     type Responder<T>
         = ProgressResponder<Self, T>
     where

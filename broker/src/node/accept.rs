@@ -60,6 +60,7 @@ impl<E: Env> Acceptor<E> {
             Purpose::Ephemeral(_) => self.service.serve_ephemeral(peer, accepted.duplex).await,
             purpose @ (Purpose::Append(_)
             | Purpose::Control(_)
+            | Purpose::Heartbeats(_)
             | Purpose::Snapshot(_)
             | Purpose::Repair(_)
             | Purpose::Logs(_)) => {

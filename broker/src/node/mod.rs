@@ -213,7 +213,7 @@ impl<E: Env> Node<E> {
     pub async fn shutdown(&self) {
         let Inner { service, store, vitals, .. } = &*self.inner;
         vitals.stop();
-        match timeout::<E, _>(HAND_OVER_PATIENCE, service.hand_over()).await {
+        match timeout::<E, _>(HAND_OVER_PATIENCE + service.shards().peers().allowance(), service.hand_over()).await {
             Some(kept) => kept.iter().for_each(|why| tracing::info!(%why, "leadership kept to the end")),
             None => tracing::info!("leaderships were not handed over within {HAND_OVER_PATIENCE:?}"),
         }

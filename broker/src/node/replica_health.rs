@@ -69,6 +69,8 @@ pub struct ReplicaHealth<I> {
     /// The last applied entry, and when it was first seen.
     applied: (u64, I),
     committed: u64,
+    /// Time that is added to the limits for the distance between the nodes.
+    allowance: Duration,
 }
 
 impl<I: Instant> ReplicaHealth<I> {
@@ -84,7 +86,13 @@ impl<I: Instant> ReplicaHealth<I> {
             awaited: None,
             applied,
             committed: 0,
+            allowance: Duration::ZERO,
         }
+    }
+
+    /// Adds time to the limits, for the distance between the nodes.
+    pub fn allow(&mut self, allowance: Duration) {
+        self.allowance = allowance;
     }
 
     /// Records an observation.
@@ -99,7 +107,8 @@ impl<I: Instant> ReplicaHealth<I> {
         if self.awaited.is_none() && seen.committed > seen.applied {
             self.awaited = Some((seen.committed, now));
         }
-        let lags = self.awaited.is_some_and(|(_, since)| now.saturating_duration_since(since) > LAG_MAX);
+        let lags =
+            self.awaited.is_some_and(|(_, since)| now.saturating_duration_since(since) > LAG_MAX + self.allowance);
         let found = seen.doubt.or(lags.then_some(Doubt::Behind));
         // A process that was paused knows nothing of that time.
         let silence = now.saturating_duration_since(std::mem::replace(&mut self.looked, now));
@@ -140,7 +149,7 @@ impl<I: Instant> ReplicaHealth<I> {
             None => return None,
             // The entry has already been missing for `LAG_MAX`.
             Some(Doubt::Behind) => Duration::ZERO,
-            Some(_) => LEADERLESS_MAX,
+            Some(_) => LEADERLESS_MAX + self.allowance,
         };
         let (applied, since) = self.applied;
         let missing = self.committed.saturating_sub(applied);

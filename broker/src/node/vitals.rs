@@ -32,6 +32,13 @@ const MEASURE_EVERY: Duration = Duration::from_secs(60);
 const HEARD_WITHIN: Duration = Duration::from_millis(1_500);
 /// Time without an answer to its leader after which a follower that is heard counts as cut off.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// Elections of one group within [`STORM_TIME`] that make a node not ready. A failover takes one or two.
+const STORM_ELECTIONS: usize = 5;
+const STORM_TIME: Duration = Duration::from_secs(20);
+/// Time without an election after which they are over.
+const STORM_OVER: Duration = Duration::from_secs(6);
+/// Precision of reported silences. A status that hardly changes compresses well.
+const SILENCE_GRAIN_MS: u64 = 500;
 
 /// Readiness and disk, kept up to date by [`watch`](Self::watch).
 pub struct NodeVitals<E: Env> {
@@ -162,10 +169,32 @@ impl<E: Env> NodeVitals<E> {
             return vec![format!("waiting for {waiting}")];
         }
         let faults = self.look_at_replicas(service);
+        for group in service.shards().ids() {
+            let fault = faults.get(&group).filter(|fault| fault.doubt.is_some());
+            let why = fault.map(|fault| self.explain_alike(fault.doubt, &[(group, *fault)], service));
+            if service.shards().set_stale(group, why) {
+                service.wake_subscriptions();
+            }
+        }
         match service.not_heard() {
             Some(why) => vec![why],
-            None => self.explain(&faults, service),
+            None => self.explain(&faults, service).into_iter().chain(self.election_storm()).collect(),
         }
+    }
+
+    /// Describes the groups that keep electing leaders, if there are any.
+    fn election_storm(&self) -> Option<String> {
+        let storms = |group: &Group<E>| {
+            group.elections_within(STORM_TIME) >= STORM_ELECTIONS && group.elections_within(STORM_OVER) > 0
+        };
+        let groups: Vec<GroupId> = self.store.groups().filter(storms).map(|group| group.id()).collect();
+        (!groups.is_empty()).then(|| {
+            format!(
+                "{}: {STORM_ELECTIONS} or more elections in {} s; look for a lossy link or a slow disk in `unibusctl status`",
+                name_groups(&groups, self.store.groups().count()),
+                STORM_TIME.as_secs()
+            )
+        })
     }
 
     /// Checks each replica, and starts barriers for those that need one; returns their faults.
@@ -179,6 +208,7 @@ impl<E: Env> NodeVitals<E> {
             let seen = self.look_at(&group, shards, &said);
             let mut replicas = self.replicas();
             let Some(watched) = replicas.get_mut(&group.id()) else { continue };
+            watched.health.allow(peers.allowance());
             watched.health.look(&seen, now);
             watched.note_silences(&group, now);
             faults.extend(watched.health.fault(now).map(|fault| (group.id(), fault)));
@@ -194,15 +224,16 @@ impl<E: Env> NodeVitals<E> {
         let is_its = |replica: &&ReplicaStatus| replica.group == group.id().0;
         let replicas = said.iter().filter_map(|status| status.replicas.iter().find(is_its));
         let committed = replicas.map(|replica| replica.committed_index).max().unwrap_or(0);
+        let allowance = shards.peers().allowance();
         let doubt = match group.leader() {
             Some(leader) if leader == shards.node() => {
-                (!group.leads_majority(HEARD_WITHIN)).then_some(Doubt::Leaderless)
+                (!group.leads_majority(HEARD_WITHIN + allowance)).then_some(Doubt::Leaderless)
             }
-            Some(leader) if shards.peers().is_heard(leader, HEARD_WITHIN) => {
+            Some(leader) if shards.peers().is_heard(leader, HEARD_WITHIN + allowance) => {
                 let leaders = said.iter().find(|status| status.node_id == leader.0);
                 let leaders = leaders.and_then(|status| status.replicas.iter().find(is_its));
                 let is_down = shards.peers().link(leader).is_none_or(|link| link.down().is_some());
-                leaders.and_then(|replica| self.doubt_of(replica)).or(is_down.then_some(Doubt::Unreached))
+                leaders.and_then(|replica| self.doubt_of(replica, allowance)).or(is_down.then_some(Doubt::Unreached))
             }
             _ => Some(Doubt::Leaderless),
         };
@@ -211,14 +242,14 @@ impl<E: Env> NodeVitals<E> {
 
     /// The reason to doubt this replica that its leader's status gives. Earlier versions do not report who answers
     /// them, and give none.
-    fn doubt_of(&self, leaders: &ReplicaStatus) -> Option<Doubt> {
+    fn doubt_of(&self, leaders: &ReplicaStatus, allowance: Duration) -> Option<Doubt> {
         let own = |follower: &&FollowerStatus| follower.node_id == self.node.0;
         let silent_ms = leaders.followers.iter().find(own).map_or(0, |it| it.silent_ms);
         // Silence from before this node started does not count.
         let silent = Duration::from_millis(silent_ms).min(self.started.elapsed());
         match leaders.role.as_str() {
             "candidate" => Some(Doubt::Leaderless),
-            "leader" if silent > ANSWERS_WITHIN => Some(Doubt::CutOff),
+            "leader" if silent >= ANSWERS_WITHIN + allowance => Some(Doubt::CutOff),
             _ => None,
         }
     }
@@ -352,7 +383,7 @@ impl<E: Env> Vitals for NodeVitals<E> {
         let Some(watched) = replicas.get(&group) else { return ReplicaStatus::default() };
         let silence = |(member, since): (&NodeId, &InstantOf<E>)| FollowerStatus {
             node_id: member.0,
-            silent_ms: now.saturating_duration_since(*since).as_millis() as u64,
+            silent_ms: now.saturating_duration_since(*since).as_millis() as u64 / SILENCE_GRAIN_MS * SILENCE_GRAIN_MS,
             ..FollowerStatus::default()
         };
         let stale_ms = watched.health.stale(now).as_millis() as u64;

@@ -149,6 +149,11 @@ impl<E: Env> Service<E> {
         self.inner.registry.count()
     }
 
+    /// Has idle subscriptions check whether this node can still serve them.
+    pub(crate) fn wake_subscriptions(&self) {
+        self.inner.registry.to_all(|| crate::delivery::fanout::Item::Lease);
+    }
+
     /// Number of peers that were heard within the last two seconds.
     pub fn peers_reachable(&self) -> usize {
         self.shards().peers().reachable()
@@ -164,7 +169,9 @@ impl<E: Env> Service<E> {
         let is_majority = 2 * heard > nodes;
         self.inner.heard.fetch_or(is_majority, Ordering::Relaxed);
         let others = self.shards().peers().refusals().into_iter().find(|why| why.contains(SETTINGS));
-        let remedy = others.unwrap_or_else(|| "start the others".into());
+        let remedy = others.unwrap_or_else(|| {
+            "start the others, or check that the firewalls pass UDP between the nodes' peer ports".into()
+        });
         (!is_majority).then(|| format!("has heard from {heard} of {nodes} nodes, itself included; {remedy}"))
     }
 
@@ -235,7 +242,7 @@ impl<E: Env> Responder for Service<E> {
     async fn answer(&self, peer: NodeId, request: Request) -> Response {
         match request {
             Request::Propose(propose) => self.shards().serve_propose(propose).await,
-            Request::ReadIndex(read) => self.shards().serve_read_index(read).await,
+            Request::ReadIndex(read) => self.shards().serve_read_index(peer, read).await,
             Request::LeadOffer(offer) => self.shards().serve_lead_offer(peer, offer).await,
             Request::Inspect(inspect) => self.serve_inspect(inspect).await,
             Request::Exchange(said) => {

@@ -17,6 +17,9 @@ use unibus_proto::input::text;
 
 /// The application protocol of the peer port.
 pub const PEER_ALPN: &[u8] = b"unibus-peer/1";
+/// Its second revision, which nodes prefer: compressed frames, shared heartbeats, progress reports, and requests
+/// that are sent with the opening of a stream.
+pub const PEER_ALPN_2: &[u8] = b"unibus-peer/2";
 /// TLS 1.3 is the only version.
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
@@ -142,7 +145,9 @@ pub fn peer_server(material: &Material) -> Result<ServerConfig, TlsError> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(material.chain.clone(), material.key.clone_key())
         .map_err(|error| wrong(error.to_string()))?;
-    Ok(without_resumption(config, PEER_ALPN))
+    let mut config = without_resumption(config, PEER_ALPN_2);
+    config.alpn_protocols.push(PEER_ALPN.into());
+    Ok(config)
 }
 
 /// Checks that a peer's certificate comes from one of the authorities and is valid now.
@@ -164,7 +169,7 @@ pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
         .with_root_certificates(roots(&material.authorities, "peer")?)
         .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
         .map_err(wrong)?;
-    config.alpn_protocols = vec![PEER_ALPN.into()];
+    config.alpn_protocols = vec![PEER_ALPN_2.into(), PEER_ALPN.into()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
     Ok(config)

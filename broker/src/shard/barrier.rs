@@ -9,10 +9,11 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::peer::{NodeError, ReadIndex, ReadIndexed, node_request::Request, node_response::Response};
 use unibus_raft_store::ProposeError;
-use unibus_raft_store::env::{Env, Instant, now, sleep, spawn, timeout};
+use unibus_raft_store::env::{Env, sleep, spawn, timeout};
 use unibus_raft_store::rounds::Rounds;
 
 use super::Shards;
+use super::deadline::Deadline;
 use super::propose::{node_error, not_leader};
 use crate::failure::Failure;
 
@@ -25,15 +26,16 @@ const ANSWER_RESERVE: Duration = Duration::from_millis(100);
 pub(super) type Barrier = Rounds<oneshot::Sender<Result<(), Failure>>>;
 
 impl<E: Env> Shards<E> {
-    /// Waits until this node has applied everything committed before the call. Fails with `NoLeader` within 2 s when
-    /// no quorum confirms it.
+    /// Waits until this node has applied everything committed before the call. Fails with `NoLeader` within 2 s, plus the
+    /// allowance for distance, when no quorum confirms it.
     pub async fn barrier(&self, group: GroupId) -> Result<(), Failure> {
         let (done, waiting) = oneshot::channel();
         if self.slot(group)?.barrier.join(done) {
             let shards = self.clone();
             spawn::<E>(async move { shards.run_rounds(group).await });
         }
-        match timeout::<E, _>(PROPOSE_PATIENCE - ANSWER_RESERVE / 2, waiting).await {
+        let mut deadline = Deadline::<E>::after(PROPOSE_PATIENCE - ANSWER_RESERVE / 2 + self.peers().allowance());
+        match deadline.run(waiting, || self.moved_at(group)).await {
             Some(Ok(result)) => result,
             _ => Err(self.unread(group)),
         }
@@ -52,30 +54,31 @@ impl<E: Env> Shards<E> {
 
     async fn run_rounds(&self, group: GroupId) {
         let Ok(slot) = self.slot(group) else { return };
-        loop {
-            let waiters = slot.barrier.take(|waiter| !waiter.is_closed());
-            if waiters.is_empty() {
-                return;
+        let round = |waiters: Vec<oneshot::Sender<_>>| {
+            let shards = self.clone();
+            async move {
+                let result = shards.round(group, PROPOSE_PATIENCE).await;
+                for waiter in waiters {
+                    drop(waiter.send(result.clone()));
+                }
             }
-            let result = self.round(group, PROPOSE_PATIENCE).await;
-            for waiter in waiters {
-                drop(waiter.send(result.clone()));
-            }
-        }
+        };
+        slot.barrier.run::<E, _>(|| self.peers().round_trip(), |waiter| !waiter.is_closed(), round).await;
     }
 
     async fn round(&self, group: GroupId, patience: Duration) -> Result<(), Failure> {
-        let deadline = now::<E>() + (patience - ANSWER_RESERVE);
+        let deadline = Deadline::after(patience - ANSWER_RESERVE + self.peers().allowance());
         let mut hint = None;
         loop {
-            let left = deadline.saturating_duration_since(now::<E>());
+            let left = deadline.remaining();
             if left.is_zero() {
                 return Err(self.no_leader(group));
             }
             match timeout::<E, _>(left, self.read_index(group, hint.take(), left)).await {
                 Some(Ok(index)) => {
-                    let left = deadline.saturating_duration_since(now::<E>());
-                    return self.wait_read(group, index, left).await;
+                    self.wait_read(group, index, deadline).await?;
+                    self.slot(group)?.staleness.prove_current();
+                    return Ok(());
                 }
                 Some(Err(leader)) => hint = leader,
                 None => {}
@@ -101,9 +104,9 @@ impl<E: Env> Shards<E> {
 
     /// Waits until this node has applied `index`. Gives up early while the node takes no entries for want of disk
     /// space.
-    async fn wait_read(&self, group: GroupId, index: u64, left: Duration) -> Result<(), Failure> {
-        let patience = if self.starved().is_some() { STARVED_PATIENCE.min(left) } else { left };
-        match (self.wait_applied(group, index, patience).await, self.starved()) {
+    async fn wait_read(&self, group: GroupId, index: u64, deadline: Deadline<E>) -> Result<(), Failure> {
+        let deadline = if self.starved().is_some() { Deadline::after(STARVED_PATIENCE) } else { deadline };
+        match (self.wait_applied_until(group, index, deadline).await, self.starved()) {
             (Ok(()), _) => Ok(()),
             (Err(_), Some(why)) => Err(Failure::new(ErrorCode::Draining, format!("read: {why}"))),
             (Err(failure), None) => Err(behind(failure)),
@@ -120,7 +123,8 @@ impl<E: Env> Shards<E> {
                 _ => None,
             });
         }
-        match self.ask_leader(group, leader, Request::ReadIndex(ReadIndex { group: group.0 }), left).await {
+        let request = ReadIndex { group: group.0, vote: replica.current_vote().await };
+        match self.ask_leader(group, leader, Request::ReadIndex(request), left).await {
             Ok(Response::ReadIndexed(ReadIndexed { index })) => Ok(index),
             Ok(Response::Error(NodeError { leader, .. })) if leader != 0 => Err(Some(NodeId(leader))),
             _ => Err(None),
@@ -128,12 +132,12 @@ impl<E: Env> Shards<E> {
     }
 
     /// Answers a peer's request for a read index; only a leader can.
-    pub(crate) async fn serve_read_index(&self, ReadIndex { group }: ReadIndex) -> Response {
+    pub(crate) async fn serve_read_index(&self, peer: NodeId, ReadIndex { group, vote }: ReadIndex) -> Response {
         let replica = match self.group(GroupId(group)) {
             Ok(replica) => replica,
             Err(failure) => return node_error(&failure),
         };
-        match timeout::<E, _>(PROPOSE_PATIENCE, replica.read_index()).await {
+        match timeout::<E, _>(self.silence_max(), replica.read_index_for(vote.map(|vote| (peer, vote)))).await {
             Some(Ok(index)) => Response::ReadIndexed(ReadIndexed { index }),
             Some(Err(ProposeError::NotLeader { leader })) => not_leader(leader, self.node()),
             Some(Err(ProposeError::Unknown(why) | ProposeError::Fault(why))) => {

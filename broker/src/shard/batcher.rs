@@ -1,30 +1,37 @@
 //! Combines the publishes of a shard into log entries.
 //!
-//! A batch leaves at once while fewer than [`BATCHES_IN_FLIGHT`] of its shard are in flight; otherwise when one
-//! returns, or when it is full. There is no timer: under light load nothing waits, under heavy load the entries grow.
-//! One task per shard proposes, so batches enter the log in order.
+//! A batch leaves at once while few of its shard are in flight ([`window::depth`]); otherwise when one returns, or
+//! when it is full. There is no timer: under light load nothing waits, under heavy load the entries grow. While the
+//! [`Window`] is full, only small publishes leave. One task per shard proposes, so batches enter the log in order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::limits::{BATCHES_IN_FLIGHT, ENTRY_BYTES_TARGET, ENTRY_MESSAGES_MAX};
+use unibus_proto::limits::{ENTRY_BYTES_TARGET, ENTRY_MESSAGES_MAX};
 use unibus_proto::log::{self, PublishBatch, PublishGroup, proposal::Command, reply::Reply};
 use unibus_proto::v1::PublishOutcome;
 use unibus_raft_store::Group;
-use unibus_raft_store::env::Env;
+use unibus_raft_store::env::{Env, InstantOf};
 
 use super::budget::Reserved;
+use super::window::{self, Admission, Window};
 use super::{Shards, entries};
 use crate::failure::Failure;
 use crate::spans::{Spans, TARGET};
 
 /// Overhead charged to the budget for each waiting publish, beside its bytes.
 const OVERHEAD_BYTES: usize = 512;
+/// Largest publish that passes a full window: an eighth of a second at 1 Mbit/s.
+const SMALL_BYTES: usize = 16 << 10;
+/// Maximum number of publishes that a small one passes, which bounds the search for it.
+const PASSED_MAX: usize = 256;
 
 /// The committed outcome of a group of messages.
 #[derive(Clone, Debug, PartialEq)]
@@ -62,7 +69,7 @@ impl Batcher {
 }
 
 impl<E: Env> Shards<E> {
-    /// Queues messages of a producer immediately, in the order of the calls; the returned future waits for their
+    /// Queues messages of a producer immediately, behind its earlier ones; the returned future waits for their
     /// outcome. The steps on the way get spans within `spans`.
     pub fn publish(
         &self,
@@ -82,16 +89,36 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Takes the next batch off the queue: as many groups as fit, at least one.
-fn next_batch(queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
+/// Takes the next batch off the queue: as many groups as fit an entry and `room` bytes, at least one.
+fn next_batch(queue: &mut VecDeque<Waiting>, room: usize) -> Vec<Waiting> {
     let (mut bytes, mut messages, mut batch) = (0, 0, Vec::new());
     while let Some(next) = queue.front() {
         bytes += next.bytes;
         messages += next.group.messages.len();
-        if !batch.is_empty() && (bytes > ENTRY_BYTES_TARGET || messages > ENTRY_MESSAGES_MAX) {
+        if !batch.is_empty() && (bytes > room.min(ENTRY_BYTES_TARGET) || messages > ENTRY_MESSAGES_MAX) {
             break;
         }
         batch.extend(queue.pop_front());
+    }
+    batch
+}
+
+/// Takes up to `room` bytes of small publishes off the queue. None passes an earlier one of its own producer.
+fn passing_batch(queue: &mut VecDeque<Waiting>, mut room: usize) -> Vec<Waiting> {
+    let mut batch = Vec::new();
+    let mut messages = 0;
+    let mut passed = 0;
+    let mut passed_producers = BTreeSet::new();
+    while let Some(next) = queue.get(passed).filter(|_| passed < PASSED_MAX) {
+        let fits = next.bytes <= room.min(SMALL_BYTES) && messages + next.group.messages.len() <= ENTRY_MESSAGES_MAX;
+        if fits && !passed_producers.contains(&next.group.producer_id[..]) {
+            room -= next.bytes;
+            messages += next.group.messages.len();
+            batch.extend(queue.remove(passed));
+        } else {
+            passed_producers.insert(next.group.producer_id.to_vec());
+            passed += 1;
+        }
     }
     batch
 }
@@ -109,20 +136,42 @@ fn is_full(queue: &VecDeque<Waiting>) -> bool {
 /// Proposes the batches of one shard until the queue closes.
 pub(super) async fn drive<E: Env>(shards: Shards<E>, shard: GroupId, waiting: mpsc::UnboundedReceiver<Waiting>) {
     let propose = |batch| propose(shards.clone(), shard, batch);
-    run(waiting, propose).await;
+    run::<E, _>(waiting, || shards.peers().round_trip(), propose).await;
 }
 
-async fn run<F: Future<Output = ()>>(
+async fn run<E: Env, F: Future<Output = bool>>(
     waiting: mpsc::UnboundedReceiver<Waiting>,
+    round_trip: impl Fn() -> Duration,
     mut propose: impl FnMut(Vec<Waiting>) -> F,
 ) {
+    let shared = &Mutex::new(Window::<InstantOf<E>>::new());
     let take = |queue: &mut VecDeque<Waiting>, in_flight| {
-        (in_flight < BATCHES_IN_FLIGHT || is_full(queue)).then(|| propose(next_batch(queue)))
+        let round_trip = round_trip();
+        let mut window = shared.lock();
+        let (admission, batch) = match window.room(Admission::InTurn, round_trip) {
+            0 => (Admission::Passing, passing_batch(queue, window.room(Admission::Passing, round_trip))),
+            room if in_flight < window::depth(round_trip) || is_full(queue) => {
+                (Admission::InTurn, next_batch(queue, room))
+            }
+            _ => return None,
+        };
+        if batch.is_empty() {
+            return None;
+        }
+
+        let bytes = batch.iter().map(|waiting| waiting.bytes).sum();
+        window.enter(admission, bytes, queue.is_empty());
+        let proposal = propose(batch);
+        Some(async move {
+            let is_committed = proposal.await;
+            shared.lock().leave(admission, bytes, is_committed);
+        })
     };
     entries::drive(waiting, take).await;
 }
 
-async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>) {
+/// Proposes a batch and answers its publishes. Returns true if it was committed.
+async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>) -> bool {
     let publishes = batch.len();
     let commit = |publish: &Span| tracing::debug_span!(target: TARGET, parent: publish, "commit", %shard, publishes);
     let (groups, answers): (Vec<_>, Vec<_>) = batch
@@ -131,7 +180,9 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
         .unzip();
     let command = Command::PublishBatch(PublishBatch { groups });
     let proposal = log::Proposal { at_ms: 0, command: Some(command) }.encode_to_vec();
-    let results = match shards.propose_encoded(shard, proposal.into()).await {
+    let outcome = shards.propose_publishes(shard, proposal.into()).await;
+    let is_committed = outcome.is_ok();
+    let results = match outcome {
         Ok(committed) => {
             // Once per entry: asking Raft for each publish would cost more than the rest of the answer.
             let status = shards.group(shard).map(Group::status);
@@ -143,6 +194,7 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
     for ((answer, ..), result) in answers.into_iter().zip(results) {
         drop(answer.send(result));
     }
+    is_committed
 }
 
 /// Splits the reply to a batch into one result per group.
@@ -160,9 +212,8 @@ fn split(reply: log::Reply, leader: Option<NodeId>, voters: u32, groups: usize) 
 
 #[cfg(test)]
 mod tests {
-
-    use parking_lot::Mutex;
     use unibus_proto::v1::OutgoingMessage;
+    use unibus_raft_store::testing::TestEnv;
 
     use super::*;
     use crate::shard::budget::Budget;
@@ -180,12 +231,12 @@ mod tests {
     fn a_batch_takes_what_fits_and_at_least_one_group() {
         let mut queue: VecDeque<_> = (0..5).map(|_| waiting(ENTRY_MESSAGES_MAX * 2 / 5, 1).0).collect();
         assert!(is_full(&queue));
-        assert_eq!(next_batch(&mut queue).len(), 2, "a third would be too many messages");
+        assert_eq!(next_batch(&mut queue, usize::MAX).len(), 2, "a third would be too many messages");
         let mut queue: VecDeque<_> = [waiting(1, ENTRY_BYTES_TARGET + 1).0, waiting(1, 1).0].into();
-        assert_eq!(next_batch(&mut queue).len(), 1, "one larger than the target goes alone");
+        assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1, "one larger than the target goes alone");
         assert!(!is_full(&queue));
-        assert_eq!(next_batch(&mut queue).len(), 1);
-        assert!(next_batch(&mut queue).is_empty());
+        assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1);
+        assert!(next_batch(&mut queue, usize::MAX).is_empty());
     }
 
     #[tokio::test]
@@ -194,11 +245,15 @@ mod tests {
         let sizes = Mutex::new(Vec::new());
         let (returned, gates): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel::<()>()).unzip();
         let mut gates = gates.into_iter();
-        let driving = run(rx, |batch: Vec<Waiting>| {
-            sizes.lock().push(batch.len());
-            let gate = gates.next();
-            async move { drop(gate.expect("three batches").await) }
-        });
+        let driving = run::<TestEnv, _>(
+            rx,
+            || Duration::ZERO,
+            |batch: Vec<Waiting>| {
+                sizes.lock().push(batch.len());
+                let gate = gates.next();
+                async move { gate.expect("three batches").await.is_err() }
+            },
+        );
         let mut returned = returned.into_iter();
         let story = async {
             for _ in 0..2 {
@@ -215,6 +270,39 @@ mod tests {
             assert_eq!(*sizes.lock(), [1, 1, 5]);
         };
         tokio::select! { biased; () = story => {}, () = driving => panic!("the driver ended") }
+    }
+
+    /// Publishes one message per pair of producer and size while nothing is committed. Returns the producers of those
+    /// that are proposed.
+    async fn proposed(round_trip: Duration, publishes: &[(u8, usize)]) -> Vec<u8> {
+        let (batcher, rx) = Batcher::new();
+        let mut producers = Vec::new();
+        let propose = |batch: Vec<Waiting>| {
+            producers.extend(batch.iter().map(|waiting| waiting.group.producer_id[0]));
+            std::future::pending()
+        };
+        let publish = async move {
+            for (producer, size) in publishes {
+                let mut waiting = waiting(1, *size).0;
+                waiting.group.producer_id = vec![*producer].into();
+                assert!(batcher.0.send(waiting).is_ok(), "the driver runs");
+                tokio::task::yield_now().await;
+            }
+        };
+        futures::join!(run::<TestEnv, _>(rx, || round_trip, propose), publish);
+        producers
+    }
+
+    #[tokio::test]
+    async fn between_distant_nodes_no_publish_waits_for_an_earlier_commit() {
+        assert_eq!(proposed(Duration::from_millis(200), &[(1, 100); 20]).await.len(), 20);
+    }
+
+    #[tokio::test]
+    async fn a_small_publish_passes_a_file_but_not_its_own_producer() {
+        let part = 256 << 10;
+        let publishes = [(1, part), (1, part), (1, 10), (2, 10), (3, part), (3, 10), (4, 10)];
+        assert_eq!(proposed(Duration::from_millis(200), &publishes).await, [1, 2, 4]);
     }
 
     #[test]

@@ -11,13 +11,13 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
-use unibus_proto::limits::{COMMANDS_PER_ENTRY_MAX, ENTRY_BYTES_TARGET, PROPOSE_PATIENCE};
+use unibus_proto::limits::{COMMANDS_PER_ENTRY_MAX, ENTRY_BYTES_TARGET};
 use unibus_proto::log::{CommandBatch, Proposal, Reply, proposal::Command, reply};
 use unibus_raft_store::Committed;
+use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::{Env, InstantOf, now};
 
 use super::budget::Reserved;
-use super::propose::ANSWER_RESERVE;
 use super::{Shards, entries, space};
 use crate::failure::Failure;
 
@@ -32,7 +32,7 @@ const OVERHEAD_BYTES: usize = 512;
 pub(super) struct Waiting<E: Env> {
     proposal: Proposal,
     bytes: usize,
-    /// Time by which the caller must have the outcome.
+    /// Time by which the caller must have the outcome, unless entries are moving.
     deadline: InstantOf<E>,
     answer: oneshot::Sender<Result<Committed, Failure>>,
     _reserved: Reserved,
@@ -64,7 +64,7 @@ impl<E: Env> Shards<E> {
         let proposal = Proposal { at_ms: 0, command: Some(command) };
         let bytes = proposal.encoded_len();
         let _reserved = self.inner.command_budget.reserve(bytes + OVERHEAD_BYTES)?;
-        let deadline = now::<E>() + (PROPOSE_PATIENCE - ANSWER_RESERVE);
+        let deadline = now::<E>() + self.silence_max();
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { proposal, bytes, deadline, answer, _reserved };
         let stopping = || Failure::new(ErrorCode::Draining, "propose: this node is stopping; use another one");
@@ -93,7 +93,7 @@ pub(super) async fn drive<E: Env>(shards: Shards<E>, group: GroupId, waiting: mp
     let take = |queue: &mut VecDeque<Waiting<E>>, in_flight| {
         // The caller has gone, and nothing was proposed for it.
         queue.retain(|waiting| !waiting.answer.is_closed());
-        let may_leave = !queue.is_empty() && in_flight < IN_FLIGHT_MAX;
+        let may_leave = !queue.is_empty() && in_flight < IN_FLIGHT_MAX + extra_depth(shards.peers().round_trip());
         may_leave.then(|| propose(shards.clone(), group, next_entry(queue)))
     };
     entries::drive(waiting, take).await;

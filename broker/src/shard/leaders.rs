@@ -1,7 +1,8 @@
 //! Spreads the leaderships: each node hands its groups to the nodes that should lead them, one at a time.
 //!
-//! All nodes compute the same ranking of the voters ([`placement::ranking`]). A leader hands a group only to a node
-//! that ranks before itself, so nodes that see different peers never hand it back and forth.
+//! All nodes compute the same ranking of the voters ([`placement::ranking`], with badly placed nodes last). A leader
+//! hands a group only to a node that ranks before itself, so nodes that see different peers never hand it back and
+//! forth.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::peer::{LeadAnswer, LeadOffer, node_request::Request, node_response::Response};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::NodeState;
+use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::{Env, Instant, InstantOf, Rng, now, sleep};
 use unibus_raft_store::{Group, GroupStatus};
 
@@ -51,15 +53,18 @@ pub(super) async fn run<E: Env>(shards: Shards<E>) {
         let jitter = shards.inner.env.rng().next_u64() % PERIOD.as_millis() as u64;
         sleep::<E>(PERIOD + Duration::from_millis(jitter)).await;
         shards.examine();
+        shards.review_placement();
         let all_led = spread.look(&shards);
         // One by one, unless it is urgent: then all at once, as a node whose disk hangs never learns that one has
         // moved.
         let stalls = spread.stalls;
         spread.refusals.hurry(stalls || shards.unfit_now().is_some());
-        let at_once = if stalls || shards.unfit().is_some() { usize::MAX } else { 1 };
+        // Between distant nodes too, where each hand-over takes several round trips.
+        let is_distant = extra_depth(shards.peers().round_trip()) > 0;
+        let at_once = if stalls || is_distant || shards.unfit().is_some() { usize::MAX } else { 1 };
         let moves: Vec<_> = spread.choose(&shards, all_led).take(at_once).collect();
         let handed = moves.into_iter().map(|(group, to)| hand_over(&shards, group, to, stalls));
-        futures::future::join_all(handed).await.into_iter().for_each(|handed| spread.note(handed));
+        spread.note(&futures::future::join_all(handed).await);
     }
 }
 
@@ -94,14 +99,17 @@ impl<E: Env> Spread<E> {
     /// judged.
     fn look_for_stall(&mut self, shards: &Shards<E>, replica: &Group<E>, status: &GroupStatus) {
         let group = status.group;
-        let heard_since = |since| shards.hears_majority(replica, status, since);
+        let allowance = shards.peers().allowance();
+        let heard_since = |since: InstantOf<E>| {
+            since.elapsed() > allowance && shards.hears_majority(replica, status, since + allowance)
+        };
         match self.silent.get(&group) {
             Some(until) if now::<E>() < *until => self.stalls = true,
             Some(_) => {
                 self.silent.remove(&group);
                 replica.speak();
             }
-            None if self.uncommitted.look(status, now::<E>(), heard_since) => {
+            None if self.uncommitted.look(status, now::<E>(), heard_since) && !shards.is_replicating(replica) => {
                 self.stalls = true;
                 self.uncommitted.forget(group);
                 self.silent.insert(group, now::<E>() + replica.fall_silent());
@@ -134,11 +142,16 @@ impl<E: Env> Spread<E> {
         peers.is_reachable(node) && peers.disk_full(node).is_none() && self.refusals.may_ask(node)
     }
 
-    fn note(&mut self, (group, to, moved): (GroupId, NodeId, bool)) {
-        self.refusals.note(to, moved);
-        if moved {
-            self.led.remove(&group);
+    /// Records the hand-overs of a round. A node that refuses several groups has refused once.
+    fn note(&mut self, handed: &[(GroupId, NodeId, bool)]) {
+        let mut has_taken: BTreeMap<NodeId, bool> = BTreeMap::new();
+        for (group, to, moved) in handed {
+            *has_taken.entry(*to).or_default() |= moved;
+            if *moved {
+                self.led.remove(group);
+            }
         }
+        has_taken.into_iter().for_each(|(node, taken)| self.refusals.note(node, taken));
     }
 }
 
@@ -173,7 +186,9 @@ impl<E: Env> Shards<E> {
     pub fn ranking(&self, group: GroupId) -> Option<Vec<NodeId>> {
         let rows = self.meta().view(|machine| machine.node_rows());
         let eligible = eligible(&rows, self.group(group).ok()?.status().voters);
-        (!eligible.is_empty()).then(|| placement::ranking(group, &eligible))
+        let mut ranking = placement::ranking(group, &eligible);
+        self.prefer_well_placed(&mut ranking);
+        (!ranking.is_empty()).then_some(ranking)
     }
 
     async fn offer_and_transfer(&self, group: GroupId, to: NodeId) -> Result<(), String> {

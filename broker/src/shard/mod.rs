@@ -5,16 +5,20 @@ pub mod batcher;
 mod budget;
 pub mod clock;
 mod commands;
+mod deadline;
 mod entries;
 mod fitness;
+mod geography;
 mod leaders;
 pub mod placement;
 pub mod propose;
 mod refusals;
 mod space;
+mod staleness;
 mod stall;
 mod tick;
 mod transfer;
+mod window;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +37,8 @@ use budget::Budget;
 use clock::LogClock;
 use commands::Commands;
 use fitness::Fitness;
+use geography::OwnPlacement;
+use staleness::Staleness;
 
 /// Retry hint until the clocks of the other nodes are known; they are asked ten times a second.
 const CLOCKS_HINT: Duration = Duration::from_millis(100);
@@ -57,6 +63,7 @@ struct Inner<E: Env> {
     command_budget: Budget,
     counters: Arc<Counters>,
     fitness: Fitness<E>,
+    placement: OwnPlacement<E>,
     started: InstantOf<E>,
 }
 
@@ -67,6 +74,7 @@ struct Slot<E: Env> {
     barrier: Barrier,
     batcher: Batcher,
     commands: Commands<E>,
+    staleness: Staleness<E>,
     /// Held while the leadership is handed over: openraft silently accepts a second transfer.
     handing_over: tokio::sync::Mutex<()>,
 }
@@ -81,12 +89,23 @@ impl<E: Env> Shards<E> {
             runs.push((publishes, lanes));
             let (clock, barrier, handing_over) =
                 (LogClock::default(), Barrier::default(), tokio::sync::Mutex::default());
-            Slot { group, clock, barrier, batcher, commands, handing_over }
+            Slot { group, clock, barrier, batcher, commands, staleness: Staleness::new(), handing_over }
         });
         let slots = slots.collect();
         let (budget, command_budget) = (Budget::of_publishes(), Budget::of_commands());
         let (fitness, started) = (Fitness::default(), now::<E>());
-        let inner = Inner { env, node, peers, slots, budget, command_budget, counters, fitness, started };
+        let inner = Inner {
+            env,
+            node,
+            peers,
+            slots,
+            budget,
+            command_budget,
+            counters,
+            fitness,
+            placement: OwnPlacement::new(),
+            started,
+        };
         let shards = Self { inner: Arc::new(inner) };
         for (index, (publishes, lanes)) in (0..).zip(runs) {
             spawn::<E>(batcher::drive(shards.clone(), GroupId(index), publishes));

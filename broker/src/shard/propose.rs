@@ -1,7 +1,8 @@
 //! Commits commands: on this node when it leads the group, otherwise forwarded once to the leader.
 //!
 //! An attempt that was certainly not appended is retried until [`PROPOSE_PATIENCE`] is over; then the caller gets the
-//! reason. One that may have been appended is `OutcomeUnknown`, and is never retried here.
+//! reason. One that may have been appended is `OutcomeUnknown`, and is never retried here. The patience grows
+//! with the round trip, and starts again whenever entries move.
 
 use std::time::Duration;
 
@@ -12,18 +13,25 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{CommandBatch, Proposal, proposal::Command, reply::Reply};
 use unibus_proto::peer::{NodeError, Propose, Proposed, node_request::Request, node_response::Response};
-use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep, timeout};
+use unibus_raft_store::distance::extra_depth;
+use unibus_raft_store::env::{Env, Instant, InstantOf, Lane, now, sleep};
 use unibus_raft_store::{Committed, ProposeError};
 
+use super::deadline::Deadline;
 use super::space::FULL_HINT;
 use super::{Shards, clock};
+use crate::cluster::peer::describe_cut;
 use crate::cluster::peer::link::LinkError;
 use crate::failure::Failure;
 
 /// Pause between two attempts: an election takes about 300 ms.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Part of the patience kept in reserve, so that the answer itself arrives in time.
-pub(super) const ANSWER_RESERVE: Duration = Duration::from_millis(150);
+/// Timeout of steps whose real limit is a [`Deadline`].
+pub(super) const UNLIMITED: Duration = Duration::from_secs(24 * 3_600);
+/// Largest command that is forwarded on the link for small requests.
+const SMALL_BYTES: usize = 16 << 10;
+/// Number of missing entries above which a replica is catching up, and callers are better off at another node.
+const BEHIND_MAX: u64 = 64;
 /// Extra time for a leader that hands over: it answers its earlier proposals as soon as its successor has committed
 /// them.
 const MOVED_GRACE: Duration = Duration::from_millis(100);
@@ -64,10 +72,28 @@ impl<E: Env> Shards<E> {
         Ok((index, reply))
     }
 
-    /// Waits until this node has applied `index` of the group, at most for `patience`.
+    /// Waits until this node has applied `index` of the group. Fails when no entries have moved for `patience` plus
+    /// the allowance for distance.
     pub async fn wait_applied(&self, group: GroupId, index: u64, patience: Duration) -> Result<(), Failure> {
+        self.wait_applied_until(group, index, Deadline::after(patience + self.peers().allowance())).await
+    }
+
+    pub(super) async fn wait_applied_until(
+        &self,
+        group: GroupId,
+        index: u64,
+        mut deadline: Deadline<E>,
+    ) -> Result<(), Failure> {
         let replica = self.group(group)?;
-        replica.wait_applied(index, patience).await.map_err(|_| {
+        let began = now::<E>();
+        let progress = || {
+            let is_near = index <= replica.applied_index() + BEHIND_MAX + extra_depth(self.peers().round_trip()) as u64;
+            // Further entries do not help a replica that has this one committed and fails to apply it.
+            let status = replica.status();
+            let is_on_its_way = status.last_index.min(status.committed_index) < index;
+            self.moved_at(group).filter(|_| is_near && is_on_its_way)
+        };
+        deadline.run(replica.wait_applied(index, UNLIMITED), progress).await.and_then(Result::ok).ok_or_else(|| {
             let applied = replica.status().applied_index;
             Failure::new(
                 ErrorCode::OutcomeUnknown,
@@ -75,44 +101,70 @@ impl<E: Env> Shards<E> {
                     "group {group}: node {} has applied entry {applied}, expected {index} within {:.1} s; \
                      it is behind: ask again, or ask another node",
                     self.node(),
-                    patience.as_secs_f64()
+                    began.elapsed().as_secs_f64()
                 ),
             )
         })
     }
 
-    /// Commits an encoded proposal that has no time stamp yet.
-    pub(super) async fn propose_encoded(&self, group: GroupId, proposal: Bytes) -> Result<Committed, Failure> {
-        self.propose_until(group, proposal, now::<E>() + (PROPOSE_PATIENCE - ANSWER_RESERVE)).await
+    /// Commits an encoded batch of publishes that has no time stamp yet. All batches take the same link to the leader,
+    /// which keeps them in order.
+    pub(super) async fn propose_publishes(&self, group: GroupId, proposal: Bytes) -> Result<Committed, Failure> {
+        self.commit(group, proposal, Lane::Log, Deadline::after(self.silence_max())).await
     }
 
     /// Commits an entry that changes nothing. It has an entry of its own, as it would be refused among other
     /// commands.
     pub async fn propose_nothing(&self, group: GroupId) -> Result<u64, Failure> {
         let nothing = Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) };
-        self.propose_encoded(group, nothing.encode_to_vec().into()).await.map(|committed| committed.index)
+        let deadline = now::<E>() + self.silence_max();
+        self.propose_until(group, nothing.encode_to_vec().into(), deadline).await.map(|committed| committed.index)
     }
 
-    /// Like [`propose_encoded`](Self::propose_encoded), with a deadline for retries.
+    /// Commits encoded commands that have no time stamp yet. Fails at `deadline`, unless entries are moving.
     pub(super) async fn propose_until(
         &self,
         group: GroupId,
         proposal: Bytes,
         deadline: InstantOf<E>,
     ) -> Result<Committed, Failure> {
+        let lane = if proposal.len() <= SMALL_BYTES { Lane::Control } else { Lane::Log };
+        let mut deadline = Deadline::new(deadline, self.silence_max());
+        if deadline.remaining().is_zero() {
+            // The commands may have waited behind slow entries.
+            deadline.postpone(self.moved_at(group));
+        }
+        self.commit(group, proposal, lane, deadline).await
+    }
+
+    async fn commit(
+        &self,
+        group: GroupId,
+        proposal: Bytes,
+        lane: Lane,
+        mut deadline: Deadline<E>,
+    ) -> Result<Committed, Failure> {
         let (mut hint, mut full_since) = (None, None);
         // The latest reason for missing disk space. It is reported with or without a leader.
         let mut full = None;
         loop {
-            let left = deadline.saturating_duration_since(now::<E>());
+            let left = deadline.remaining();
             if left.is_zero() {
                 return Err(full.unwrap_or_else(|| self.no_leader(group)));
             }
-            match self.attempt(group, &proposal, hint.take(), left).await {
+            let attempt = match hint.take().or(self.group(group)?.leader()) {
+                None => Attempt::Again(None),
+                Some(leader) if leader == self.node() => self.attempt_here(group, &proposal, &mut deadline).await,
+                Some(leader) => self.forward(leader, group, &proposal, lane, &mut deadline).await,
+            };
+            match attempt {
                 Attempt::Done(committed) => return Ok(*committed),
                 Attempt::Failed(failure) => return Err(failure),
                 Attempt::Again(leader) => hint = leader,
-                Attempt::Full(failure) if full_since.get_or_insert_with(now::<E>).elapsed() >= FULL_PATIENCE => {
+                Attempt::Full(failure)
+                    if full_since.get_or_insert_with(now::<E>).elapsed()
+                        >= FULL_PATIENCE + self.peers().allowance() =>
+                {
                     return Err(failure);
                 }
                 Attempt::Full(failure) => full = Some(failure),
@@ -121,19 +173,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    async fn attempt(&self, group: GroupId, proposal: &Bytes, hint: Option<NodeId>, left: Duration) -> Attempt {
-        let leader = match self.group(group) {
-            Ok(replica) => hint.or_else(|| replica.leader()),
-            Err(failure) => return Attempt::Failed(failure),
-        };
-        match leader {
-            None => Attempt::Again(None),
-            Some(leader) if leader == self.node() => self.attempt_here(group, proposal, left).await,
-            Some(leader) => self.forward(leader, group, proposal, left).await,
-        }
-    }
-
-    async fn attempt_here(&self, group: GroupId, proposal: &Bytes, left: Duration) -> Attempt {
+    async fn attempt_here(&self, group: GroupId, proposal: &Bytes, deadline: &mut Deadline<E>) -> Attempt {
         let stamped = match self.stamp(group) {
             Ok(at_ms) => clock::stamped(at_ms, &proposal[..]),
             // The leader has just started, and is about to learn the agreed time.
@@ -144,7 +184,8 @@ impl<E: Env> Shards<E> {
             return Attempt::Full(failure);
         }
         let proposed = now::<E>();
-        match timeout::<E, _>(left, replica.propose(stamped)).await {
+        let progress = || self.moved_at(group).filter(|_| replica.is_leader());
+        match deadline.run(replica.propose(stamped), progress).await {
             Some(Ok(committed)) => {
                 self.inner.counters.commits.observe(proposed.elapsed());
                 Attempt::Done(Box::new(committed))
@@ -158,10 +199,20 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    async fn forward(&self, leader: NodeId, group: GroupId, proposal: &Bytes, left: Duration) -> Attempt {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        group: GroupId,
+        proposal: &Bytes,
+        lane: Lane,
+        deadline: &mut Deadline<E>,
+    ) -> Attempt {
         let request = Request::Propose(Propose { group: group.0, proposal: proposal.clone() });
         self.inner.counters.forwarded();
-        match self.ask_leader(group, leader, request, left).await {
+        // A leader that can be reached answers by itself once its entries stop moving.
+        let asked = self.ask_leader_on(lane, group, leader, request, UNLIMITED);
+        let answer = deadline.run(asked, || self.peers().answered_at(leader)).await;
+        match answer.unwrap_or_else(|| Err(LinkError::Lost(format!("node {leader} has stopped answering")))) {
             Ok(Response::Proposed(Proposed { index, reply: Some(reply) })) => {
                 Attempt::Done(Box::new(Committed { index, reply }))
             }
@@ -183,14 +234,26 @@ impl<E: Env> Shards<E> {
         request: Request,
         patience: Duration,
     ) -> Result<Response, LinkError> {
+        self.ask_leader_on(Lane::Control, group, leader, request, patience).await
+    }
+
+    async fn ask_leader_on(
+        &self,
+        lane: Lane,
+        group: GroupId,
+        leader: NodeId,
+        request: Request,
+        patience: Duration,
+    ) -> Result<Response, LinkError> {
         let no_link = || LinkError::NotSent(format!("node {leader} is not a peer"));
-        let link = self.peers().link(leader).ok_or_else(no_link)?;
+        let link = if lane == Lane::Control { self.peers().link(leader) } else { self.peers().data_link(leader) };
+        let link = link.ok_or_else(no_link)?;
         tokio::select! {
             biased;
             answered = link.request::<E>(request, patience) => answered,
             () = async {
                 self.leadership_moves(group, leader).await;
-                sleep::<E>(MOVED_GRACE).await;
+                sleep::<E>(MOVED_GRACE + self.peers().allowance()).await;
             } => {
                 Err(LinkError::Lost(format!("node {leader} lost the leadership before it answered")))
             }
@@ -227,7 +290,7 @@ impl<E: Env> Shards<E> {
 
     /// Carries out a proposal that a peer forwarded; never forwards it again.
     pub(crate) async fn serve_propose(&self, Propose { group, proposal }: Propose) -> Response {
-        match self.attempt_here(GroupId(group), &proposal, PROPOSE_PATIENCE).await {
+        match self.attempt_here(GroupId(group), &proposal, &mut Deadline::after(self.silence_max())).await {
             Attempt::Done(committed) => {
                 let Committed { index, reply } = *committed;
                 Response::Proposed(Proposed { index, reply: Some(reply) })
@@ -252,15 +315,30 @@ impl<E: Env> Shards<E> {
         Failure::new(ErrorCode::OutcomeUnknown, format!("propose to group {group}: {why} ({cause})"))
     }
 
+    /// The remedy for nodes that this one does not hear. A node that another one hears is running.
+    fn remedy_for_silent(&self, silent: &[NodeId]) -> String {
+        let nodes = self.meta().view(|machine| machine.nodes());
+        let end =
+            |id: NodeId| nodes.iter().find(|node| node.node_id == id.0).map(|node| (&*node.name, &*node.peer_address));
+        let links: Vec<_> = self.peers().reports(|status| status.links.clone()).into_values().flatten().collect();
+        let running =
+            silent.iter().find(|node| links.iter().any(|link| link.node_id == node.0 && link.silent_seconds == 0));
+        if let Some((own, other)) = end(self.node()).zip(running.copied().and_then(end)) {
+            return describe_cut(own, other);
+        }
+        let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
+        format!("start node {}, or check that the firewalls pass UDP between the nodes' peer ports", ids.join(", "))
+    }
+
     pub(crate) fn quorum_cause(&self, group: GroupId) -> String {
         let Ok(replica) = self.group(group) else { return "unknown group".into() };
         let voters = replica.status().voters;
         let (all, needed) = (voters.len(), voters.len() / 2 + 1);
         let up = voters.iter().filter(|&&voter| voter == self.node() || self.peers().is_reachable(voter)).count();
-        let lost: Vec<String> = voters
+        let lost: Vec<NodeId> = voters
             .iter()
             .filter(|&&voter| voter != self.node() && !self.peers().is_reachable(voter))
-            .map(NodeId::to_string)
+            .copied()
             .collect();
         match (all, lost.is_empty()) {
             (0, _) => "this node has not heard of the group's voters yet".into(),
@@ -269,9 +347,9 @@ impl<E: Env> Shards<E> {
             }
             (_, true) => format!("all {all} voters are reachable from node {}, an election is under way", self.node()),
             (_, false) => format!(
-                "{up} of {all} voters are reachable from node {}, {needed} are needed; start node {}",
+                "{up} of {all} voters are reachable from node {}, {needed} are needed; {}",
                 self.node(),
-                lost.join(", ")
+                self.remedy_for_silent(&lost)
             ),
         }
     }
@@ -300,6 +378,7 @@ mod tests {
     use unibus_proto::id::ClusterId;
     use unibus_proto::log::UserAdd;
     use unibus_raft_store::StoreConfig;
+    use unibus_raft_store::env::timeout;
     use unibus_raft_store::space::SpaceLevel;
     use unibus_raft_store::testing::{FREE_BYTES_FILE, TestEnv};
 

@@ -1,12 +1,14 @@
-//! Detects a leader whose entries are no longer committed although the others hear it, as behind a slow link: its
+//! Detects a leader whose entries are no longer committed although the others hear it, as behind a jammed link: its
 //! small heartbeats pass, so no other node would ever stand for election.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use unibus_proto::id::GroupId;
-use unibus_raft_store::GroupStatus;
 use unibus_raft_store::env::{Env, Instant, InstantOf, now};
+use unibus_raft_store::{Group, GroupStatus};
+
+use super::Shards;
 
 /// Number of looks after which an entry should have been committed, if a majority was heard meanwhile. Looks are
 /// counted instead of time, as a paused node has not looked; at 200 to 400 ms each this is about a second.
@@ -14,6 +16,23 @@ const LOOKS: u32 = 4;
 /// First rest, during which the node leads nothing; doubled each time that a stall soon follows.
 const REST_MIN: Duration = Duration::from_secs(30);
 const REST_MAX: Duration = Duration::from_secs(600);
+/// Bytes per second from which a link is thin and not jammed: a 1 Mbit/s line gives each of two followers more.
+const RATE_MIN: u64 = 40_000;
+/// Bytes per round trip that suffice too: after losses, a long link carries only a few packets in each.
+const BYTES_PER_ROUND_TRIP_MIN: f64 = 1_200.0;
+/// Time over which the rate is measured between local nodes: about that of [`LOOKS`] looks.
+const RATE_TIME: Duration = Duration::from_secs(1);
+
+impl<E: Env> Shards<E> {
+    /// Returns true if the entries of a group that this node leads are slow, but on their way to a majority.
+    pub(super) fn is_replicating(&self, replica: &Group<E>) -> bool {
+        let time = RATE_TIME + self.peers().allowance();
+        let rate_min = RATE_MIN.min((BYTES_PER_ROUND_TRIP_MIN / self.peers().round_trip().as_secs_f64()) as u64);
+        // A resting node that leads again has found that the links of the others are no better.
+        let is_enough = replica.majority_rate(time) >= rate_min || self.unfit().is_some();
+        is_enough && replica.replicated_at().is_some_and(|at| at.elapsed() < time)
+    }
+}
 
 /// Uncommitted entries of the groups that this node leads; `I` is a point in time.
 pub(super) struct Uncommitted<I>(BTreeMap<GroupId, Waiting<I>>);

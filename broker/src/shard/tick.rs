@@ -7,7 +7,6 @@ use prost::Message;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
-use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{Proposal, SegmentSealed, Tick, proposal::Command};
 use unibus_raft_store::env::{Clock, Env, pause, timeout};
 
@@ -83,7 +82,7 @@ impl<E: Env> Shards<E> {
         let tick = Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })) };
         let (replica, tick) = (self.group(group)?, tick.encode_to_vec().into());
         self.check_space(replica, &tick)?;
-        match timeout::<E, _>(PROPOSE_PATIENCE, replica.propose(tick)).await {
+        match timeout::<E, _>(self.silence_max(), replica.propose(tick)).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) => Err(Failure::new(ErrorCode::NoLeader, format!("tick of group {group}: {error}"))),
             None => Err(self.no_leader(group)),

@@ -36,7 +36,7 @@ impl<E: Env> Shards<E> {
 
     /// Waits until `to` leads a group that this node led.
     pub(super) async fn moved(&self, replica: &Group<E>, to: NodeId) -> Result<(), String> {
-        let deadline = now::<E>() + PROPOSE_PATIENCE;
+        let deadline = now::<E>() + PROPOSE_PATIENCE + self.peers().allowance();
         loop {
             match replica.leader() {
                 Some(leader) if leader == to => return Ok(()),

@@ -9,7 +9,7 @@ use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, PATIENCE, User, add_user, by_subject, identity, shard_of};
+use crate::cluster::{Cluster, PATIENCE, User, add_user, by_subject, earliest, identity, shard_of};
 
 async fn put(user: &User, room: &Room, settings: ConsumerSettings) -> PutConsumerResponse {
     let start = StartFrom { from: Some(start_from::From::Earliest(Earliest {})) };
@@ -45,6 +45,25 @@ async fn settle(user: &User, room: &Room, first_sequence: u64, count: u32, outco
     let request =
         AckRequest { room: Some(by_subject(&room.subject)), name: "work".into(), settlements, reasons: vec![] };
     user.service.ack(&user.caller, request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p11_a_node_that_is_cut_off_ends_subscriptions_and_waiting_fetches() {
+    let cluster = Cluster::start(3).await;
+    let alice = cluster.user("alice", 1).await;
+    let room = alice.create("jobs.cut").await;
+    put(&alice, &room, ConsumerSettings::default()).await;
+    assert_eq!(fetch(&alice, &room, 1, Duration::from_millis(300)).await, Ok(vec![]));
+    alice.service.shards().barrier(shard_of(&room)).await.unwrap();
+    let mut reader = alice.subscribe("jobs.cut", earliest()).await.unwrap();
+
+    cluster.hub.cut(NodeId(1));
+
+    let (fetched, (_, ended)) = tokio::join!(fetch(&alice, &room, 1, Duration::from_secs(10)), reader.drain());
+    assert_eq!(fetched, Err(ErrorCode::Draining));
+    let ended = ended.expect("it ends with a reason");
+    assert_eq!(ended.code, ErrorCode::Draining);
+    assert!(ended.message.contains("node 1 is not up to date"), "{ended}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

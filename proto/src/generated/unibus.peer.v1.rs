@@ -18,8 +18,12 @@ pub struct StreamOpen {
     /// The opener's settings; the accepting node refuses settings other than its own.
     #[prost(message, optional, tag = "50")]
     pub agreed: ::core::option::Option<Agreed>,
+    /// The data directory that the accepting node must have (16 bytes); empty if any will do. It lets the opener send
+    /// requests before the StreamAccept has arrived. Nodes that speak only "unibus-peer/1" ignore it.
+    #[prost(bytes = "bytes", tag = "51")]
+    pub expected_directory_id: ::prost::bytes::Bytes,
     /// The purpose of the stream.
-    #[prost(oneof = "stream_open::Purpose", tags = "5, 6, 7, 8, 9, 30, 40, 60, 70")]
+    #[prost(oneof = "stream_open::Purpose", tags = "5, 6, 7, 8, 9, 30, 40, 60, 70, 80")]
     pub purpose: ::core::option::Option<stream_open::Purpose>,
 }
 /// Nested message and enum types in `StreamOpen`.
@@ -57,6 +61,10 @@ pub mod stream_open {
         /// LogsRequest frames, each answered by a LogsResponse.
         #[prost(message, tag = "70")]
         Logs(super::LogsStream),
+        /// The heartbeats of all groups that the opener leads: Heartbeats frames, each answered by HeartbeatAnswers. Needs
+        /// "unibus-peer/2".
+        #[prost(message, tag = "80")]
+        Heartbeats(super::HeartbeatStream),
     }
 }
 /// Settings that are the same on all nodes and never change.
@@ -91,6 +99,36 @@ pub struct EphemeralStream {}
 /// Repairing damage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairStream {}
+/// Heartbeats of several groups.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatStream {}
+/// One heartbeat for each of several groups.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Heartbeats {
+    /// The heartbeats, by group.
+    #[prost(message, repeated, tag = "1")]
+    pub heartbeats: ::prost::alloc::vec::Vec<GroupHeartbeat>,
+    /// Time of sending, as in AppendRequest.
+    #[prost(uint64, tag = "2")]
+    pub sent_ms: u64,
+}
+/// The heartbeat of a group.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupHeartbeat {
+    /// 0 = meta, 1.. = shards.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// An append without entries.
+    #[prost(message, optional, tag = "2")]
+    pub append: ::core::option::Option<AppendRequest>,
+}
+/// The answers to Heartbeats.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeartbeatAnswers {
+    /// One answer per heartbeat, in the same order.
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<RaftResponse>,
+}
 /// Comparing logs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogsStream {}
@@ -328,7 +366,7 @@ pub struct Blank {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftRequest {
     /// Exactly one.
-    #[prost(oneof = "raft_request::Request", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "raft_request::Request", tags = "1, 2, 3, 4, 5")]
     pub request: ::core::option::Option<raft_request::Request>,
 }
 /// Nested message and enum types in `RaftRequest`.
@@ -348,7 +386,33 @@ pub mod raft_request {
         /// Hand-over.
         #[prost(message, tag = "4")]
         Transfer(super::TransferRequest),
+        /// Search for the last common entry. Needs "unibus-peer/2".
+        #[prost(message, tag = "5")]
+        Locate(super::LocateRequest),
     }
+}
+/// Asks a follower for the last entry that it has in common with the leader.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocateRequest {
+    /// The leader's vote.
+    #[prost(message, optional, tag = "1")]
+    pub vote: ::core::option::Option<Vote>,
+    /// The last entry of each recent leadership in the leader's log, ascending.
+    #[prost(message, repeated, tag = "2")]
+    pub run_ends: ::prost::alloc::vec::Vec<LogId>,
+    /// Time of sending, as in AppendRequest.
+    #[prost(uint64, tag = "3")]
+    pub sent_ms: u64,
+}
+/// The position of a follower in the leader's log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocateResponse {
+    /// The last common entry, which is on the follower's disk; not set if none was found.
+    #[prost(message, optional, tag = "1")]
+    pub matched: ::core::option::Option<LogId>,
+    /// The index from which the follower has none of the leader's entries.
+    #[prost(uint64, tag = "2")]
+    pub missing_from: u64,
 }
 /// Append.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -406,7 +470,7 @@ pub struct RaftResponse {
     #[prost(string, tag = "1")]
     pub error: ::prost::alloc::string::String,
     /// Exactly one if there is no error.
-    #[prost(oneof = "raft_response::Response", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "raft_response::Response", tags = "2, 3, 4, 5, 6, 7")]
     pub response: ::core::option::Option<raft_response::Response>,
 }
 /// Nested message and enum types in `RaftResponse`.
@@ -426,6 +490,12 @@ pub mod raft_response {
         /// The answer to a snapshot: the receiver's vote.
         #[prost(message, tag = "5")]
         Snapshot(super::Vote),
+        /// The answer to a LocateRequest whose vote was accepted.
+        #[prost(message, tag = "6")]
+        Located(super::LocateResponse),
+        /// On an append stream, between answers: further bytes of an incomplete request have arrived. Needs "unibus-peer/2".
+        #[prost(uint64, tag = "7")]
+        ReceivedBytes(u64),
     }
 }
 /// The answer to an append.
@@ -800,6 +870,9 @@ pub struct ReadIndex {
     /// The group.
     #[prost(uint32, tag = "1")]
     pub group: u32,
+    /// The sender's vote after the read began. If it is the leader's, the sender counts towards the confirming majority.
+    #[prost(message, optional, tag = "2")]
+    pub vote: ::core::option::Option<Vote>,
 }
 /// Clocks and status, exchanged each second.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1206,7 +1279,7 @@ pub struct EphemeralBatch {
     #[prost(bytes = "bytes", tag = "3")]
     pub entries: ::prost::bytes::Bytes,
 }
-/// The ephemeral rooms that the subscribers of a node listen to; sent each second, also as a heartbeat.
+/// The ephemeral rooms that the subscribers of a node listen to; sent at least every 2 s, as a heartbeat.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InterestFrame {
     /// Increases with each frame of a stream.

@@ -8221,9 +8221,31 @@ pub struct NodeStatus {
     /// The users who are connected to it, by handle. Only of the node that answers, and only for admins.
     #[prost(message, repeated, tag = "22")]
     pub users: ::prost::alloc::vec::Vec<ConnectedUser>,
+    /// Its links to the other nodes, by id. Earlier versions report none.
+    #[prost(message, repeated, tag = "23")]
+    pub links: ::prost::alloc::vec::Vec<LinkStatus>,
+    /// Its place in the network; leaderships go to the best placed nodes.
+    #[prost(enumeration = "Placement", tag = "24")]
+    pub placement: i32,
     /// On the leader of meta: the conditions that current changes of membership wait for.
     #[prost(string, repeated, tag = "40")]
     pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A node's measurements of its link to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkStatus {
+    /// The other node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Seconds since the other node was heard; 0 while it is reachable.
+    #[prost(uint64, tag = "2")]
+    pub silent_seconds: u64,
+    /// Round trip without load, in microseconds; 0 if it was never measured.
+    #[prost(uint64, tag = "3")]
+    pub round_trip_us: u64,
+    /// Packets per thousand to the other node that were lost recently.
+    #[prost(uint32, tag = "4")]
+    pub loss_per_thousand: u32,
 }
 /// A user who is connected to a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8312,7 +8334,8 @@ pub struct FollowerStatus {
     /// Index up to which its log is known to agree with the leader's.
     #[prost(uint64, tag = "2")]
     pub matched_index: u64,
-    /// Milliseconds since its last answer to the leader, which sends something several times a second.
+    /// Milliseconds since its last answer to the leader, which sends something several times a second. Rounded
+    /// down to half a second.
     #[prost(uint64, tag = "3")]
     pub silent_ms: u64,
 }
@@ -8676,6 +8699,43 @@ pub struct RenewCertificatesResponse {
     /// PKCS #10 request of the client port's key, DER.
     #[prost(bytes = "bytes", tag = "3")]
     pub client_request: ::prost::bytes::Bytes,
+}
+/// A node's place in the network, from the best to the worst for a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Placement {
+    /// Not reported, as by earlier versions.
+    Unspecified = 0,
+    /// No other node is clearly better placed.
+    Near = 1,
+    /// Another node is much nearer to a majority.
+    Far = 2,
+    /// Another node reaches more nodes.
+    PartlyCutOff = 3,
+}
+impl Placement {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PLACEMENT_UNSPECIFIED",
+            Self::Near => "PLACEMENT_NEAR",
+            Self::Far => "PLACEMENT_FAR",
+            Self::PartlyCutOff => "PLACEMENT_PARTLY_CUT_OFF",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PLACEMENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "PLACEMENT_NEAR" => Some(Self::Near),
+            "PLACEMENT_FAR" => Some(Self::Far),
+            "PLACEMENT_PARTLY_CUT_OFF" => Some(Self::PartlyCutOff),
+            _ => None,
+        }
+    }
 }
 /// The wanted state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

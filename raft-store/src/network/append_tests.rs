@@ -7,7 +7,7 @@ use unibus_proto::peer::raft_request;
 
 use super::super::lazy_followers::LazyFollowers;
 use super::super::message::encode_stream_result;
-use super::super::pipes::{PipeEnv, PipeRx, PipeTx};
+use super::super::pipes::{PipeEnv, PipeNet, PipeRx, PipeTx};
 use super::*;
 use crate::codec::encode_log_id;
 use crate::env::{now, sleep};
@@ -35,8 +35,20 @@ fn request(previous: u64, last: u64, committed: u64) -> Request<PipeEnv> {
     }
 }
 
-fn delays() -> Arc<Delays<PipeEnv>> {
-    Arc::new(Delays::new(0, Duration::ZERO))
+fn context(slot: FollowerSlot) -> Context<PipeEnv> {
+    Context {
+        env: PipeEnv::with_net(1, PipeNet),
+        follower: NodeId(3),
+        slot,
+        delays: Arc::new(Delays::new(0, Duration::ZERO)),
+        progress: Arc::new(Progress::new(Arc::default())),
+        parking: Arc::default(),
+        silence_max: SILENCE_MAX,
+    }
+}
+
+fn link(tx: PipeTx, rx: PipeRx, position: Option<Position>) -> AppendLink<PipeEnv> {
+    AppendLink::new((tx, EagerRx::of_accepted(rx)), position)
 }
 
 fn start() -> Ends {
@@ -47,7 +59,7 @@ fn start_as(slot: FollowerSlot) -> Ends {
     let ((raft, mut input), (tx, frames), (answers, rx)) =
         (mpsc::unbounded_channel(), mpsc::unbounded_channel(), mpsc::unbounded_channel());
     let input = Box::pin(futures::stream::poll_fn(move |context| input.poll_recv(context)));
-    let stream = stream::<PipeEnv, _>((PipeTx(tx), PipeRx(rx)), input, Duration::from_secs(60), slot, delays());
+    let stream = stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot));
     spawn::<PipeEnv>(stream.for_each(|answer| async move {
         answer.expect("no answer is an error").expect("accepted");
     }));
@@ -111,7 +123,7 @@ async fn a_commit_index_is_told_without_entries_in_the_end_and_nobody_answers() 
     }
     assert_eq!(ends.sent().await, (None, 5, true), "the newest");
     assert!(start.elapsed() <= COMMIT_HOLD + Duration::from_millis(1), "after {:?}", start.elapsed());
-    // It would fail after `progress` if it expected an answer.
+    // It would fail after `SILENCE_MAX` if it expected an answer.
     sleep::<PipeEnv>(Duration::from_secs(600)).await;
     ends.ask(request(5, 6, 5));
     assert_eq!(ends.sent().await, (Some(6), 5, false));
@@ -219,8 +231,7 @@ async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_
         let slot = old.unwrap_or_else(|| lazy_followers.enter(NodeId(3)));
         let ((tx, mut frames), (_answers, rx)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let input = futures::stream::iter([request(4, 5, 4)]).chain(futures::stream::pending());
-        let mut said =
-            Box::pin(stream::<PipeEnv, _>((PipeTx(tx), PipeRx(rx)), input, Duration::from_secs(60), slot, delays()));
+        let mut said = Box::pin(stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot)));
         assert!(said.next().await.expect("an answer").is_err());
         assert!(frames.try_recv().is_err(), "it was told something");
         let start = now::<PipeEnv>();
@@ -229,4 +240,56 @@ async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_
         lazy_followers.keep_silent(false);
         assert_eq!(lazy_followers.speak::<PipeEnv>(LINGER).await, Ok(()));
     }
+}
+
+/// Starts a session that sends `requests` to a follower at `position`.
+fn session(position: Option<Position>, requests: Vec<Request<PipeEnv>>) -> (impl Stream<Item = Item<PipeEnv>>, Ends) {
+    let (tx, frames) = mpsc::unbounded_channel();
+    let (answers, rx) = mpsc::unbounded_channel();
+    let slot = Arc::new(LazyFollowers::new(NodeId(1))).enter(NodeId(3));
+    let session = stream(link(PipeTx(tx), PipeRx(rx), position), futures::stream::iter(requests), context(slot));
+    (session, Ends { raft: mpsc::unbounded_channel().0, frames, answers })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_may_take_any_time_while_its_bytes_arrive_and_silence_ends_the_stream() {
+    let (session, ends) = session(None, vec![request(4, 5, 4), request(5, 6, 4)]);
+    let follower = async {
+        for _ in 0..20 {
+            sleep::<PipeEnv>(SILENCE_MAX / 2).await;
+            let progress = peer::RaftResponse { error: String::new(), response: Some(Response::ReceivedBytes(1)) };
+            ends.answers.send(progress.encode_to_vec().into()).expect("the leader goes on");
+        }
+        ends.answer(5, Some(false));
+        now::<PipeEnv>()
+    };
+    let (answers, last_heard) = futures::join!(session.collect::<Vec<_>>(), follower);
+    assert!(matches!(answers[..], [Ok(Ok(Some(matched))), Err(_)] if matched == id(5)), "{answers:?}");
+    assert_eq!(last_heard.elapsed(), SILENCE_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_located_follower_gets_no_probes_and_no_entry_twice() {
+    let position = Some(Position { matched: Some(id(20)), missing_from: 21 });
+    let (probes, mut ends) = session(position, vec![request(8, 16, 4), request(21, 29, 4)]);
+    let answers: Vec<_> = probes.map(Result::unwrap).collect().await;
+    assert_eq!(answers, [Ok(Some(id(16))), Err(openraft::raft::StreamAppendError::Conflict(id(21)))]);
+    assert!(ends.frames.try_recv().is_err());
+
+    let (overlapping, mut ends) = session(position, vec![request(16, 24, 4)]);
+    ends.answer(24, Some(false));
+    assert_eq!(overlapping.map(Result::unwrap).collect::<Vec<_>>().await, [Ok(Some(id(24)))]);
+    assert_eq!(ends.frames.try_recv().unwrap(), append_frame::<PipeEnv>(&request(20, 24, 4), false, 0).concat());
+}
+
+#[test]
+fn p2_a_commit_index_of_a_later_leader_is_ignored() {
+    use super::super::message::{decode_append, encode_append};
+
+    let received = |leader_commit| {
+        let sent = encode_append::<PipeEnv>(&Request::<PipeEnv> { leader_commit, ..request(4, 5, 4) });
+        decode_append::<PipeEnv>(sent).unwrap().leader_commit
+    };
+    assert_eq!(received(Some(id(5))), Some(id(5)));
+    assert_eq!(received(Some(log_id(2, NodeId(2), 5))), None);
 }

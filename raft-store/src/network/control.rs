@@ -1,61 +1,54 @@
-//! Requests and responses, one at a time, on a stream that is kept open.
+//! Small requests and their responses, on streams that are kept open.
 
 use std::future::Future;
-use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::Mutex;
 use unibus_proto::peer;
-use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
 
-use crate::env::{Duplex, Env, FrameRx, FrameTx, NetError, timeout};
-use crate::stream::{StreamError, decode};
+use crate::env::{Env, FrameRx, FrameTx, NetError};
+use crate::stream::{EagerDuplex, StreamError, decode};
 
-/// A stream for small requests to one peer. It is returned only after an answer, so that the answer to an
-/// abandoned request never reaches the next one.
-pub struct ControlLink<E: Env>(Mutex<Option<Duplex<E::Net>>>);
+/// Maximum number of idle streams: as many as heartbeats are in flight at the longest round trip.
+const IDLE_MAX: usize = 3;
+
+/// Streams for small requests to one peer. Each carries one request at a time, so that a lost packet delays no other
+/// request, and the answer to an abandoned request never reaches the next one.
+pub struct ControlLink<E: Env>(Mutex<Vec<EagerDuplex<E>>>);
 
 impl<E: Env> Default for ControlLink<E> {
     fn default() -> Self {
-        Self(Mutex::new(None))
+        Self(Mutex::default())
     }
 }
 
 impl<E: Env> ControlLink<E> {
-    /// Sends a request and waits for its answer, for `patience` at most.
-    pub async fn call<F>(
-        &self,
-        open: impl FnOnce() -> F + Send,
-        request: Request,
-        patience: Duration,
-    ) -> Result<Response, String>
+    /// Sends a request and waits for its answer. The caller sets the timeout; dropping the future resets the stream.
+    pub async fn call<F, A>(&self, open: impl FnOnce() -> F + Send, request: &impl Message) -> Result<A, String>
     where
-        F: Future<Output = Result<Duplex<E::Net>, StreamError>> + Send,
+        F: Future<Output = Result<EagerDuplex<E>, StreamError>> + Send,
+        A: Message + Default,
     {
-        let frame: Bytes = peer::RaftRequest { request: Some(request) }.encode_to_vec().into();
-        let exchange = async {
-            // A caller that comes while a request is under way opens its own stream.
-            let idle = self.0.try_lock().ok().and_then(|mut idle| idle.take());
-            if let Some(idle) = idle
-                && let Ok(answer) = self.ask(idle, frame.clone()).await
-            {
-                return response(answer);
-            }
-            // The peer may have restarted since the last request, which shows only now.
-            let fresh = open().await.map_err(|e| e.to_string())?;
-            response(self.ask(fresh, frame).await.map_err(|e| e.to_string())?)
-        };
-        let silent = || format!("no answer within {} ms", patience.as_millis());
-        timeout::<E, _>(patience, exchange).await.ok_or_else(silent)?
+        let frame: Bytes = request.encode_to_vec().into();
+        let idle = self.0.lock().pop();
+        if let Some(idle) = idle
+            && let Ok(answer) = self.ask(idle, frame.clone()).await
+        {
+            return Ok(answer);
+        }
+        // The peer may have restarted since the last request, which shows only now.
+        let fresh = open().await.map_err(|e| e.to_string())?;
+        self.ask(fresh, frame).await.map_err(|e| e.to_string())
     }
 
-    async fn ask(&self, (mut tx, mut rx): Duplex<E::Net>, frame: Bytes) -> Result<peer::RaftResponse, NetError> {
-        tx.send(vec![frame]).await?;
-        let answer = rx.recv().await.and_then(decode::<peer::RaftResponse>)?;
-        if let Ok(mut idle) = self.0.try_lock() {
-            *idle = Some((tx, rx));
+    async fn ask<A: Message + Default>(&self, (mut tx, mut rx): EagerDuplex<E>, frame: Bytes) -> Result<A, NetError> {
+        tx.send_repetitive(frame).await?;
+        let answer = rx.recv().await.and_then(decode)?;
+        let mut idle = self.0.lock();
+        if idle.len() < IDLE_MAX {
+            idle.push((tx, rx));
         }
         Ok(answer)
     }
@@ -77,9 +70,10 @@ mod tests {
 
     use super::super::pipes::{PipeEnv, PipeRx, PipeTx};
     use super::*;
+    use crate::stream::EagerRx;
 
     /// A stream to a peer that answers `answers` requests and then disappears.
-    fn peer(answers: usize) -> Duplex<super::super::pipes::PipeNet> {
+    fn peer(answers: usize) -> EagerDuplex<PipeEnv> {
         let ((tx, mut requests), (answer, rx)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         crate::env::spawn::<PipeEnv>(async move {
             for _ in 0..answers {
@@ -89,7 +83,7 @@ mod tests {
                 answer.send(answered.encode_to_vec().into()).expect("somebody waits");
             }
         });
-        (PipeTx(tx), PipeRx(rx))
+        (PipeTx(tx), EagerRx::of_accepted(PipeRx(rx)))
     }
 
     #[tokio::test]
@@ -97,8 +91,7 @@ mod tests {
         let link = ControlLink::<PipeEnv>::default();
         for _life in 0..3 {
             let open = || async { Ok(peer(1)) };
-            let request = Request::Vote(VoteRequest::default());
-            let answer = link.call(open, request, Duration::from_secs(60)).await;
+            let answer = link.call(open, &VoteRequest::default()).await.and_then(response);
             assert!(matches!(answer, Ok(Response::Vote(_))), "{answer:?}");
         }
     }

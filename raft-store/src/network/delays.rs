@@ -2,13 +2,14 @@
 //! before it became slow. The leader has long given these requests up, but each of them would count as a sign
 //! of life and keep the followers from electing another leader.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use unibus_proto::id::NodeId;
 
 use crate::env::{Env, Instant, InstantOf, now};
+use crate::meter::Meter;
 
 /// Largest believable delay. No path holds a datagram for longer, so a larger difference means that a clock
 /// was set.
@@ -17,8 +18,6 @@ const ON_THE_WAY_MAX: Duration = Duration::from_secs(10);
 /// Bytes per second from which on a link counts as busy and not slow; what waits for its turn there is not
 /// late.
 const BUSY_BYTES: u64 = 256 << 10;
-/// Time span whose bytes are counted together.
-const GRAIN: Duration = Duration::from_millis(50);
 
 /// Measures how long requests from the other nodes take, compared with their usual time. The clocks need not
 /// agree.
@@ -37,27 +36,9 @@ struct PeerDelay<I> {
     since: I,
     least: i64,
     before: i64,
-    /// Bytes that arrived lately, by the start of their time span, oldest first.
-    received: VecDeque<(I, u64)>,
-}
-
-impl<I: Instant> PeerDelay<I> {
-    fn note(&mut self, now: I, bytes: u64) {
-        match self.received.back_mut().filter(|(since, _)| since.elapsed() < GRAIN) {
-            Some((_, together)) => *together += bytes,
-            None => self.received.push_back((now, bytes)),
-        }
-        while self.received.front().is_some_and(|(since, _)| since.elapsed() > ON_THE_WAY_MAX) {
-            self.received.pop_front();
-        }
-    }
-
-    /// True if enough bytes arrived within this time for the link to count as busy.
-    fn is_busy(&self, time: Duration) -> bool {
-        let received: u64 =
-            self.received.iter().filter(|(since, _)| since.elapsed() <= time).map(|(_, bytes)| bytes).sum();
-        received as f64 >= BUSY_BYTES as f64 * time.as_secs_f64()
-    }
+    received: Meter<I>,
+    /// Arrival of the last request that was not late.
+    punctual: I,
 }
 
 impl<E: Env> Delays<E> {
@@ -74,15 +55,22 @@ impl<E: Env> Delays<E> {
 
     /// Refuses a request of `bytes` bytes that has just arrived from `peer` too late, with the reason.
     /// Requests of an earlier version carry no sending time and are never refused.
-    pub fn refuses(&self, peer: NodeId, sent_ms: Option<u64>, bytes: usize) -> Option<String> {
+    pub fn refuses(&self, peer: NodeId, sent_ms: Option<u64>, bytes: usize, allowance: Duration) -> Option<String> {
         let took = (self.stamp() as i64).saturating_sub_unsigned(sent_ms?);
         // While delayed requests arrive, each is later than the one before, within one period by more than is
         // allowed.
-        let period = 2 * self.patience;
+        let patience = self.patience + allowance;
+        let period = 2 * patience;
         let mut peers = self.peers.lock();
-        let new = || PeerDelay { since: now::<E>(), least: took, before: took, received: VecDeque::new() };
+        let new = || PeerDelay {
+            since: now::<E>(),
+            least: took,
+            before: took,
+            received: Meter::default(),
+            punctual: now::<E>(),
+        };
         let usual = peers.entry(peer).or_insert_with(new);
-        usual.note(now::<E>(), bytes as u64);
+        usual.received.add(bytes as u64);
         let age = usual.since.elapsed();
         if age >= period {
             let before = if age < 2 * period { usual.least } else { took };
@@ -95,7 +83,17 @@ impl<E: Env> Delays<E> {
             return None;
         }
         let late = Duration::from_millis(late.max(0) as u64);
-        (late > self.patience && !usual.is_busy(late)).then(|| format!("it came {} ms late", late.as_millis()))
+        if late <= patience {
+            usual.punctual = now::<E>();
+            return None;
+        }
+        (usual.received.rate(late) < BUSY_BYTES).then(|| format!("it came {} ms late", late.as_millis()))
+    }
+
+    /// True if requests of `peer` have recently arrived in time. Its late entries have then only waited behind other
+    /// entries, which heartbeats pass.
+    pub fn is_punctual(&self, peer: NodeId, allowance: Duration) -> bool {
+        self.peers.lock().get(&peer).is_some_and(|usual| usual.punctual.elapsed() <= self.patience + allowance)
     }
 }
 
@@ -114,7 +112,7 @@ mod tests {
         let mut refused = Vec::new();
         for &(sent, comes) in requests {
             sleep::<TestEnv>(Duration::from_millis(comes).saturating_sub(delays.began.elapsed())).await;
-            refused.push(delays.refuses(PEER, Some(sent), 1_000).is_some());
+            refused.push(delays.refuses(PEER, Some(sent), 1_000, Duration::ZERO).is_some());
         }
         refused
     }
@@ -131,9 +129,9 @@ mod tests {
         let delays = Delays::<TestEnv>::new(0, Duration::from_millis(500));
         for sent in 0..20 {
             sleep::<TestEnv>(Duration::from_millis(800)).await;
-            assert_eq!(delays.refuses(PEER, Some(delays.stamp()), 50), None);
+            assert_eq!(delays.refuses(PEER, Some(delays.stamp()), 50, Duration::ZERO), None);
             let sent_ms = delays.stamp().saturating_sub(3_200);
-            assert_eq!(delays.refuses(PEER, Some(sent_ms), 1 << 20), None, "request {sent}");
+            assert_eq!(delays.refuses(PEER, Some(sent_ms), 1 << 20, Duration::ZERO), None, "request {sent}");
         }
     }
 
@@ -163,7 +161,7 @@ mod tests {
         let delays = Delays::<TestEnv>::new(0, Duration::ZERO);
         for _ in 0..3 {
             sleep::<TestEnv>(Duration::from_secs(1)).await;
-            assert_eq!(delays.refuses(PEER, None, 0), None);
+            assert_eq!(delays.refuses(PEER, None, 0, Duration::ZERO), None);
         }
     }
 }

@@ -12,31 +12,21 @@ use tokio::sync::mpsc;
 use unibus_proto::id::NodeId;
 use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
-use unibus_proto::peer::stream_open::Purpose;
 
-use super::control::ControlLink;
 use super::message::decode_append_response;
-use super::{LazyFollowers, Shared, StreamKind};
+use super::{GroupPeers, LazyFollowers};
 use crate::codec::encode_vote;
-use crate::env::{Env, Lane, spawn};
+use crate::env::{Env, spawn};
 use crate::rounds::Rounds;
 use crate::types::{Member, StoredMembership, Vote};
 
 /// The leader's own requests to the other members of its group, besides those of openraft.
 pub(crate) struct Followers<E: Env> {
-    shared: Arc<Shared<E>>,
-    voters: Mutex<BTreeMap<NodeId, Arc<Voter<E>>>>,
+    peers: Arc<GroupPeers<E>>,
+    /// The callers that wait for each other voter. Few questions are in flight, however many reads there are.
+    voters: Mutex<BTreeMap<NodeId, Arc<Rounds<Caller>>>>,
     /// The vote under which this node has begun to hand the leadership over.
     handed_over: Mutex<Option<Vote>>,
-}
-
-/// Another voter.
-struct Voter<E: Env> {
-    /// A stream for these questions only: it takes one request at a time, and heartbeats must not wait.
-    link: ControlLink<E>,
-    /// The waiting callers. One question is under way at a time, however many reads there are and however
-    /// long a node does not answer.
-    callers: Rounds<Caller>,
 }
 
 /// A caller that asks all voters.
@@ -51,13 +41,13 @@ impl<E: Env> Deref for Followers<E> {
     type Target = LazyFollowers;
 
     fn deref(&self) -> &LazyFollowers {
-        &self.shared.lazy_followers
+        &self.peers.lazy_followers
     }
 }
 
 impl<E: Env> Followers<E> {
-    pub(super) fn new(shared: Arc<Shared<E>>) -> Self {
-        Self { shared, voters: Mutex::default(), handed_over: Mutex::default() }
+    pub(super) fn new(peers: Arc<GroupPeers<E>>) -> Self {
+        Self { peers, voters: Mutex::default(), handed_over: Mutex::default() }
     }
 
     /// Confirms nothing more under this vote: its leader hands over, proposes nothing and sends no heartbeats, so
@@ -68,11 +58,17 @@ impl<E: Env> Followers<E> {
 
     /// Confirms that a majority of the voters followed this node under `vote` at some time after the call.
     /// While the membership changes, this takes a majority of both sets of voters. The error names the new
-    /// leader, if a voter knows it.
-    pub async fn confirm(self: &Arc<Self>, vote: Vote, membership: &StoredMembership) -> Result<(), Option<NodeId>> {
-        let own = self.shared.identity.node;
+    /// leader, if a voter knows it. A `follower` that has confirmed it already counts without being asked.
+    pub async fn confirm(
+        self: &Arc<Self>,
+        vote: Vote,
+        membership: &StoredMembership,
+        follower: Option<NodeId>,
+    ) -> Result<(), Option<NodeId>> {
+        let own = self.peers.transport.identity.node;
         let sets = membership.get_joint_config();
         let mut following = BTreeSet::from([own]);
+        following.extend(follower);
         if is_majority(sets, &following) {
             return Ok(());
         }
@@ -106,34 +102,32 @@ impl<E: Env> Followers<E> {
     /// Adds the caller to the next round of questions to a voter.
     fn ask(self: &Arc<Self>, node: NodeId, member: Member, caller: Caller) {
         let voter = self.voters.lock().entry(node).or_default().clone();
-        if !voter.callers.join(caller) {
+        if !voter.join(caller) {
             return;
         }
         let followers = self.clone();
         spawn::<E>(async move {
-            loop {
-                let callers = voter.callers.take(|caller| !caller.answers.is_closed());
-                // All callers ask for this node. If it was elected again meanwhile, the older ones have to
-                // ask again.
-                let Some(vote) = callers.iter().map(|caller| caller.vote).max_by_key(|vote| vote.leader_id) else {
-                    return;
-                };
-                let holds = followers.vote_of(&voter, (node, member), vote).await;
-                for caller in callers {
-                    // The channel has room for one answer of each voter.
-                    let _ = caller.answers.try_send((node, holds));
-                }
-            }
+            let round_trip = || followers.peers.transport.round_trip(node);
+            let round = |callers| followers.clone().round((node, member), callers);
+            voter.run::<E, _>(round_trip, |caller| !caller.answers.is_closed(), round).await;
         });
     }
 
+    async fn round(self: Arc<Self>, (node, member): (NodeId, Member), callers: Vec<Caller>) {
+        // All callers ask for this node. If it was elected again meanwhile, the older ones have to ask again.
+        let Some(vote) = callers.iter().map(|caller| caller.vote).max_by_key(|vote| vote.leader_id) else { return };
+        let holds = self.vote_of((node, member), vote).await;
+        for caller in callers {
+            // The channel has room for one answer of each voter.
+            let _ = caller.answers.try_send((node, holds));
+        }
+    }
+
     /// Sends an empty append under `vote`, and returns the vote that the voter holds after it.
-    async fn vote_of(&self, voter: &Voter<E>, (node, member): (NodeId, Member), vote: Vote) -> Option<Vote> {
-        let client = super::Client { shared: self.shared.clone(), peer: node, member, kind: StreamKind::Heartbeat };
-        let sent_ms = Some(self.shared.delays.stamp());
+    async fn vote_of(&self, (node, member): (NodeId, Member), vote: Vote) -> Option<Vote> {
+        let sent_ms = Some(self.peers.transport.delays.stamp());
         let append = peer::AppendRequest { vote: Some(encode_vote(&vote)), sent_ms, ..peer::AppendRequest::default() };
-        let open = || client.open(Purpose::Control, Lane::Control);
-        let answer = voter.link.call(open, Request::Append(append), self.shared.progress).await;
+        let answer = self.peers.call((node, member), Request::Append(append)).await;
         match answer.and_then(decode_append_response::<E>) {
             Ok(AppendEntriesResponse::HigherVote(higher)) => Some(higher),
             Ok(_) => Some(vote),
@@ -142,12 +136,6 @@ impl<E: Env> Followers<E> {
                 None
             }
         }
-    }
-}
-
-impl<E: Env> Default for Voter<E> {
-    fn default() -> Self {
-        Self { link: ControlLink::default(), callers: Rounds::default() }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::Either;
+use openraft::raft::AppendEntriesRequest;
 use prost::Message;
 use unibus_proto::peer;
 use unibus_proto::peer::raft_response::Response;
@@ -14,15 +15,17 @@ use unibus_proto::peer::snapshot_request::Request;
 
 use super::serve::{answer_of, error_of};
 use crate::codec::{decode_vote, encode_vote, required};
-use crate::env::{Duplex, Env, FrameRx, FrameTx, Net, NetError, WatchReceiver, sleep, timeout};
+use crate::env::{
+    Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, Net, NetError, Received, WatchReceiver, now, sleep, timeout,
+};
 use crate::file_hash::FileSum;
 use crate::group::Inner;
 use crate::replica::Replica;
 use crate::snapshot::{SnapshotData, StagedFile, Staging};
 use crate::space::Space;
-use crate::state::{Snapshot, StateMachine};
+use crate::state::Snapshot;
 use crate::stream::{decode, malformed};
-use crate::types::{Raft, Vote};
+use crate::types::Vote;
 
 /// Time without data after which a sender counts as gone.
 const PROGRESS: Duration = Duration::from_secs(30);
@@ -37,13 +40,15 @@ const TREE_BYTES_MIN: u64 = 16 << 20;
 struct Sender<E: Env> {
     tx: <E::Net as Net>::Tx,
     rx: <E::Net as Net>::Rx,
+    /// Time of the last frame to the sender.
+    told_at: InstantOf<E>,
 }
 
 /// Serves one snapshot stream.
 pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
-    let Inner { raft, replica, .. } = group;
+    let replica = &group.replica;
     let offer: peer::SnapshotOffer = decode(rx.recv().await?)?;
-    let mut sender = Sender::<E> { tx, rx };
+    let mut sender = Sender::<E> { tx, rx, told_at: now::<E>() };
     let (mut offers, turn) = replica.snapshots.offered().await;
     let vote = decode_vote(required(offer.vote.as_ref(), "vote of a snapshot").map_err(malformed)?);
     let received = {
@@ -55,7 +60,7 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
         }
     };
     let response = match received {
-        Ok(data) => Box::pin(install(raft, replica, &mut sender, (vote, data))).await?,
+        Ok(data) => Box::pin(install(group, &mut sender, (vote, data))).await?,
         Err(why) => error_of(why),
     };
     // Held until here, since staged files must not change while they are installed.
@@ -65,13 +70,22 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
 }
 
 async fn install<E: Env>(
-    raft: &Raft<E, StateMachine<E>>,
-    replica: &Replica<E>,
+    Inner { raft, replica, log, .. }: &Inner<E>,
     sender: &mut Sender<E>,
     (vote, data): (Vote, SnapshotData),
 ) -> Result<peer::RaftResponse, NetError> {
     let snapshot = Snapshot { meta: data.meta().clone(), snapshot: data.clone() };
-    let answer = Box::pin(sender.meanwhile(raft.install_full_snapshot(vote, snapshot))).await?;
+    let installed = async {
+        // openraft 0.10.0-alpha.37 applies old entries in place of a snapshot that waits behind unsynced ones. The
+        // answer to an empty append comes when nothing is unsynced any more.
+        let empty = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        raft.append_entries(empty).await.map_err(text)?;
+        let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(text)?;
+        // It also acknowledges a snapshot that the log already covers without waiting for the log's sync.
+        log.barrier().await.map_err(text)?;
+        Ok::<_, String>(answer)
+    };
+    let answer = Box::pin(sender.meanwhile(installed)).await?;
     replica.snapshots.release(data).await;
     Ok(answer.map_or_else(error_of, |answer| answer_of(Response::Snapshot(encode_vote(&answer.vote)))))
 }
@@ -162,12 +176,22 @@ fn text(error: impl std::fmt::Display) -> String {
 impl<E: Env> Sender<E> {
     async fn say(&mut self, request: Request) -> Result<(), NetError> {
         let frame = peer::SnapshotRequest { request: Some(request) };
+        self.told_at = now::<E>();
         self.tx.send(vec![frame.encode_to_vec().into()]).await
     }
 
+    /// Waits for the next chunk, and tells the sender while bytes arrive: its own writes end long before that.
     async fn chunk(&mut self) -> Result<peer::SnapshotChunk, NetError> {
-        let frame = timeout::<E, _>(PROGRESS, self.rx.recv()).await;
-        decode(frame.ok_or_else(|| NetError::Closed("no data from the sender".into()))??)
+        loop {
+            let received = timeout::<E, _>(PROGRESS, self.rx.recv_or_progress()).await;
+            let received = received.ok_or_else(|| NetError::Closed("no data from the sender".into()))??;
+            if self.told_at.elapsed() >= BUSY {
+                self.say(Request::Busy(peer::SnapshotBusy {})).await?;
+            }
+            if let Received::Frame(frame) = received {
+                return decode(frame);
+            }
+        }
     }
 
     /// Waits for long work, and tells the sender meanwhile that this node is busy.

@@ -3,29 +3,34 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
-use unibus_proto::id::NodeId;
+use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
 
-use super::delays::Delays;
+use super::elections::HELD;
 use super::message::{
     decode_append, decode_transfer, decode_vote_request, encode_append_response, encode_stream_result,
     encode_transfer_response, encode_vote_response,
 };
-use super::{StreamKind, WINDOW, receive};
-use crate::env::{Duplex, Env, FrameRx, FrameTx, Net, NetError, spawn};
-use crate::group::Inner;
+use super::position::Position;
+use super::{GroupPeers, StreamKind, WINDOW, receive};
+use crate::codec::{decode_log_id, decode_vote, encode_log_id, required};
+use crate::env::{Duplex, Env, FrameRx, FrameTx, Instant, Net, NetError, Received, now, spawn, timeout};
+use crate::group::{Group, Inner};
 use crate::space::Space;
 use crate::stream::{decode, malformed};
 use crate::types::{Entry, Payload, TypeConfig};
-use crate::wal::GroupLog;
+
+/// Interval at which the leader is told of the progress of an incomplete request.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves a stream until it ends.
 pub(crate) async fn serve<E: Env>(
@@ -51,14 +56,24 @@ async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Dup
     // Requests are passed on one by one, as Raft has room for them.
     let (to, from) = mpsc::channel(WINDOW);
     let (refused, silent) = (Refused::default(), Silent::default());
-    spawn::<E>(read_requests::<E>(rx, to, gate, refused.clone(), silent.clone()));
+    let (report, mut reports) = mpsc::channel(1);
+    spawn::<E>(read_requests::<E>(rx, to, report, gate, refused.clone(), silent.clone()));
     let requests = futures::stream::unfold(from, |mut from| async { Some((from.recv().await?, from)) });
     // Raft reads them in its own task, which would continue if this one were dropped.
     let (_served, dropped) = oneshot::channel::<()>();
     let requests = requests.take_until(dropped);
     let mut answers = Box::pin(raft.stream_append(requests));
     let mut waited = 0;
-    while let Some(answer) = answers.next().await {
+    loop {
+        let answer = tokio::select! {
+            biased;
+            answer = answers.next() => answer,
+            Some(bytes) = reports.recv() => {
+                tx.send(vec![answer_of(Response::ReceivedBytes(bytes)).encode_to_vec().into()]).await?;
+                continue;
+            }
+        };
+        let Some(answer) = answer else { break };
         let is_silent = silent.lock().pop_front().unwrap_or(false);
         let response = match &answer {
             Ok(Ok(_)) if is_silent => continue,
@@ -79,27 +94,41 @@ async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Dup
 /// Decides whether the appends of a peer are accepted.
 struct Gate<E: Env> {
     peer: NodeId,
-    delays: Arc<Delays<E>>,
+    peers: Arc<GroupPeers<E>>,
     space: Arc<Space<E>>,
-    log: GroupLog<E>,
 }
 
 impl<E: Env> Gate<E> {
     fn of(group: &Inner<E>, peer: NodeId) -> Self {
-        let (delays, space, log) = (group.delays.clone(), group.space.clone(), group.log.clone());
-        Self { peer, delays, space, log }
+        Self { peer, peers: group.peers.clone(), space: group.space.clone() }
     }
 
-    /// Refuses a request that arrives too late or whose entries have no space, with the reason. While the log
-    /// itself does not wait for space, the reserve still takes what a new leader needs: its first entry,
-    /// which is blank and must be committed before it can serve even reads, and the search for its place
-    /// among existing entries.
-    fn refuses(&self, sent_ms: Option<u64>, bytes: usize, append: &Append<E>) -> Option<String> {
-        if let Some(why) = self.delays.refuses(self.peer, sent_ms, bytes) {
-            return Some(why);
+    /// Refuses a request that arrives too late or whose entries have no space, with the reason. A request that
+    /// passes is a sign of its leader's life.
+    fn admit(&self, kind: StreamKind, sent_ms: Option<u64>, bytes: usize, append: &Append<E>) -> Result<(), String> {
+        let transport = &self.peers.transport;
+        let allowance = transport.allowance(self.peer);
+        let was_queued = || kind == StreamKind::Replication && transport.delays.is_punctual(self.peer, allowance);
+        let late = transport.delays.refuses(self.peer, sent_ms, bytes, allowance).filter(|_| !was_queued());
+        if let Some(why) = late.or_else(|| self.lacks_space(append)) {
+            return Err(why);
         }
+
+        if !self.peers.is_superseded(&append.vote) {
+            self.peers.elections.hold(transport.timing.election_max + allowance);
+        }
+        if !append.entries.is_empty() {
+            self.peers.progress.note_received();
+        }
+        Ok(())
+    }
+
+    /// The reason why there is no space for the entries of a request. While the log itself does not wait for
+    /// space, the reserve still takes what a new leader needs: its first entry, which is blank and must be
+    /// committed before it can serve even reads, and the search for its place among existing entries.
+    fn lacks_space(&self, append: &Append<E>) -> Option<String> {
         let why = self.space.refuses_entries()?;
-        let last = self.log.state().last.map(|id| id.index);
+        let last = self.peers.log.state().last.map(|id| id.index);
         let is_news = |entry: &Entry| Some(entry.log_id.index) > last && matches!(entry.payload, Payload::Normal(_));
         let takes = append.entries.is_empty() || (!self.space.has_failed() && !append.entries.iter().any(is_news));
         (!takes).then(|| format!("no space for entries: {why}"))
@@ -108,9 +137,32 @@ impl<E: Env> Gate<E> {
 
 type Append<E> = openraft::raft::AppendEntriesRequest<TypeConfig<E>>;
 
+/// Reads the next frame, and reports its bytes to `report` while it takes long.
+async fn read_frame<E: Env>(
+    rx: &mut <E::Net as Net>::Rx,
+    report: &mpsc::Sender<u64>,
+    peers: &GroupPeers<E>,
+) -> Result<Option<Bytes>, NetError> {
+    let mut reported_at = None;
+    let mut unreported = 0;
+    loop {
+        match rx.recv_or_progress().await? {
+            Received::Frame(frame) => return Ok(frame),
+            Received::Progress(bytes) => unreported += bytes as u64,
+        }
+        let is_due = reported_at.get_or_insert_with(now::<E>).elapsed() >= PROGRESS_INTERVAL;
+        if is_due && report.try_send(unreported).is_ok() {
+            peers.progress.note_received();
+            reported_at = Some(now::<E>());
+            unreported = 0;
+        }
+    }
+}
+
 async fn read_requests<E: Env>(
     mut rx: <E::Net as Net>::Rx,
     to: mpsc::Sender<Append<E>>,
+    report: mpsc::Sender<u64>,
     gate: Gate<E>,
     refused: Refused,
     silent: Silent,
@@ -119,7 +171,7 @@ async fn read_requests<E: Env>(
         let frame = tokio::select! {
             biased;
             () = to.closed() => return,
-            frame = rx.recv() => frame,
+            frame = read_frame(&mut rx, &report, &gate.peers) => frame,
         };
         let bytes = frame.iter().flatten().map(Bytes::len).sum();
         let request = frame.and_then(decode::<peer::RaftRequest>).and_then(|request| match request.request {
@@ -131,7 +183,7 @@ async fn read_requests<E: Env>(
         });
         match request {
             Ok((is_silent, sent_ms, request)) => {
-                if let Some(why) = gate.refuses(sent_ms, bytes, &request) {
+                if let Err(why) = gate.admit(StreamKind::Replication, sent_ms, bytes, &request) {
                     *refused.lock() = Some(why);
                     return;
                 }
@@ -160,6 +212,62 @@ async fn serve_control<E: Env>(
     tx.finish().await
 }
 
+/// Serves a stream with the heartbeats of several groups, until it ends. `admitted` returns a group if `peer` may
+/// lead it.
+pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>, String>>>(
+    peer: NodeId,
+    (mut tx, mut rx): Duplex<E::Net>,
+    admitted: impl Fn(GroupId) -> F,
+) -> Result<(), NetError> {
+    while let Some(frame) = rx.recv().await? {
+        let peer::Heartbeats { heartbeats, sent_ms } = decode(Some(frame))?;
+        let answers = heartbeats.into_iter().map(|heartbeat| {
+            let group = admitted(GroupId(heartbeat.group));
+            let append = peer::AppendRequest { sent_ms: Some(sent_ms), ..heartbeat.append.unwrap_or_default() };
+            async move {
+                match group.await {
+                    Ok(group) => answer_heartbeat(&group.0, peer, append).await,
+                    Err(why) => error_of(why),
+                }
+            }
+        });
+        let answers = futures::future::join_all(answers).await;
+        tx.send_repetitive(peer::HeartbeatAnswers { answers }.encode_to_vec().into()).await?;
+    }
+    tx.finish().await
+}
+
+async fn answer_heartbeat<E: Env>(group: &Inner<E>, peer: NodeId, append: peer::AppendRequest) -> peer::RaftResponse {
+    let gate = Gate::of(group, peer);
+    // openraft answers only after the group's earlier entries are synced, and the other groups must not wait long.
+    let wait = group.peers.transport.timing.heartbeat;
+    match timeout::<E, _>(wait, handle(group, &gate, Request::Append(append), 0)).await {
+        Some(answer) => answer.unwrap_or_else(error_of),
+        None => error_of("the group is waiting for its disk"),
+    }
+}
+
+/// Finds the last entry that this node has in common with the leader, and confirms it as an empty append would.
+async fn locate<E: Env>(group: &Inner<E>, gate: &Gate<E>, request: peer::LocateRequest) -> Result<Response, String> {
+    let vote = decode_vote(required(request.vote.as_ref(), "vote of a leader").map_err(|error| error.to_string())?);
+    let run_ends: Vec<_> = request.run_ends.iter().map(decode_log_id).collect();
+    let position = group.raft.with_raft_state(move |state| {
+        let ids = &state.log_ids;
+        let first = ids.purged().map_or(0, |id| id.index);
+        let end = ids.last().map_or(0, |id| id.index + 1);
+        Position::find(&run_ends, first..end, |index| ids.get(index))
+    });
+    let Position { matched, missing_from } = position.await.map_err(|fatal| fatal.to_string())?;
+
+    let append = Append::<E> { vote, prev_log_id: matched, entries: Vec::new(), leader_commit: None };
+    gate.admit(StreamKind::Heartbeat, Some(request.sent_ms), 0, &append)?;
+    let answer = group.raft.append_entries(append).await.map_err(|error| error.to_string())?;
+    Ok(match answer.is_success() {
+        true => Response::Located(peer::LocateResponse { matched: matched.as_ref().map(encode_log_id), missing_from }),
+        false => encode_append_response::<E>(&answer),
+    })
+}
+
 async fn handle<E: Env>(
     group: &Inner<E>,
     gate: &Gate<E>,
@@ -171,16 +279,22 @@ async fn handle<E: Env>(
         Request::Append(append) => {
             let sent_ms = append.sent_ms;
             let append = decode_append::<E>(append).map_err(malformed)?;
-            if let Some(why) = gate.refuses(sent_ms, bytes, &append) {
+            if let Err(why) = gate.admit(StreamKind::Heartbeat, sent_ms, bytes, &append) {
                 return Ok(error_of(why));
             }
             let answer = raft.append_entries(append).await;
             answer.map_or_else(error_of, |answer| answer_of(encode_append_response::<E>(&answer)))
         }
+        Request::Locate(request) => locate(group, gate, request).await.map_or_else(error_of, answer_of),
         Request::Vote(vote) => {
-            let answer = raft.vote(decode_vote_request::<E>(&vote).map_err(malformed)?).await;
+            let request = decode_vote_request::<E>(&vote).map_err(malformed)?;
+            let answer = raft.vote(request.clone()).await;
+            if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
+                group.peers.note_vote(gate.peer, &request);
+            }
             answer.map_or_else(error_of, |answer| answer_of(Response::Vote(encode_vote_response::<E>(&answer))))
         }
+        Request::PreVote(_) if !group.peers.elections.held_for().is_zero() => error_of(HELD),
         Request::PreVote(vote) => {
             let request = decode_vote_request::<E>(&vote).map_err(malformed)?;
             let last = request.last_log_id;

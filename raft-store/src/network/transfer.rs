@@ -30,17 +30,15 @@ pub async fn send<E: Env>(
     env: &E,
     segments: &Segments<E>,
     pace: &Pace<E>,
-    (mut tx, mut rx): Duplex<E::Net>,
+    mut duplex: Duplex<E::Net>,
     vote: &Vote,
     data: &SnapshotData,
 ) -> Result<Vote, String> {
     let offer = peer::SnapshotOffer { vote: Some(encode_vote(vote)), manifest: data.encoded.clone() };
-    put::<E>(&mut tx, offer.encode_to_vec()).await?;
+    put::<E>(&mut duplex, offer.encode_to_vec()).await?;
     loop {
-        let frame = timeout::<E, _>(PROGRESS, rx.recv()).await.ok_or("the receiver says nothing")?;
-        let request: peer::SnapshotRequest = frame.and_then(decode).map_err(|e| e.to_string())?;
-        match request.request {
-            Some(Request::Want(want)) => send_file::<E>(env, segments, pace, &mut tx, data, want).await?,
+        match next_request::<E>(&mut duplex.1).await? {
+            Some(Request::Want(want)) => send_file::<E>(env, segments, pace, &mut duplex, data, want).await?,
             Some(Request::Busy(_)) => {}
             Some(Request::Answer(answer)) => match response(answer)? {
                 Response::Snapshot(vote) => return Ok(decode_vote(&vote)),
@@ -55,7 +53,7 @@ async fn send_file<E: Env>(
     env: &E,
     segments: &Segments<E>,
     pace: &Pace<E>,
-    tx: &mut <E::Net as Net>::Tx,
+    duplex: &mut Duplex<E::Net>,
     data: &SnapshotData,
     want: peer::SnapshotWant,
 ) -> Result<(), String> {
@@ -78,7 +76,7 @@ async fn send_file<E: Env>(
         let data = source.read_at(at, piece as usize).await.map_err(failed)?;
         hasher.update(&data);
         pace.wait(piece).await;
-        put::<E>(tx, peer::SnapshotChunk { offset: at, data }.encode_to_vec()).await?;
+        put::<E>(duplex, peer::SnapshotChunk { offset: at, data }.encode_to_vec()).await?;
         at += piece;
         if at == sum.length {
             break;
@@ -93,7 +91,23 @@ async fn send_file<E: Env>(
     Err(format!("{} is damaged here", path.display()))
 }
 
-async fn put<E: Env>(tx: &mut <E::Net as Net>::Tx, frame: Vec<u8>) -> Result<(), String> {
-    let sent = timeout::<E, _>(PROGRESS, tx.send(vec![frame.into()])).await;
-    sent.ok_or("the receiver takes nothing")?.map_err(|e| e.to_string())
+async fn next_request<E: Env>(rx: &mut <E::Net as Net>::Rx) -> Result<Option<Request>, String> {
+    let frame = timeout::<E, _>(PROGRESS, rx.recv()).await.ok_or("the receiver says nothing")?;
+    frame.and_then(decode::<peer::SnapshotRequest>).map(|frame| frame.request).map_err(|e| e.to_string())
+}
+
+/// Sends a frame, for as long as the receiver reports that it is busy.
+async fn put<E: Env>((tx, rx): &mut Duplex<E::Net>, frame: Vec<u8>) -> Result<(), String> {
+    let mut sending = std::pin::pin!(tx.send(vec![frame.into()]));
+    loop {
+        tokio::select! {
+            biased;
+            sent = &mut sending => return sent.map_err(|e| e.to_string()),
+            request = next_request::<E>(rx) => match request? {
+                Some(Request::Busy(_)) => {}
+                Some(Request::Answer(answer)) => return Err(format!("the receiver gave up: {}", answer.error)),
+                _ => return Err("a request before the end of the previous file".into()),
+            },
+        }
+    }
 }

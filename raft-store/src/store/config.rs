@@ -18,7 +18,7 @@ use crate::wal::WalConfig;
 /// longer.
 const QUORUM_LOSS_PROBE: Duration = Duration::from_secs(2);
 
-/// The timing of Raft.
+/// The timing of Raft. Between distant nodes, four round trips are added to the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// Interval of a leader's heartbeats.
@@ -153,9 +153,9 @@ impl StoreConfig {
         let millis = |duration: Duration| duration.as_millis() as u64;
         let config = Config {
             cluster_name: identity.cluster.to_string(),
-            // Ticks may be rounded to multiples of half a heartbeat (`NodeRuntime`). A heartbeat that is due
-            // just before a tick is sent at that tick; if it were due exactly then, jitter would delay every
-            // other one to the next tick.
+            // The store triggers the heartbeats of all groups together. This interval limits the wait
+            // for an answer, which must end before the next heartbeat.
+            enable_heartbeat: false,
             heartbeat_interval: millis(self.raft.heartbeat * 9 / 10),
             // A follower that has just answered entries needs no heartbeat. Even if delayed by a tick, the
             // next one comes well before an election.

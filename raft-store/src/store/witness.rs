@@ -27,15 +27,14 @@ use unibus_proto::peer::stream_open::Purpose;
 use unibus_proto::peer::{GroupLog, LogsRequest, LogsResponse, LogsStream};
 
 use crate::codec::{decode_log_id, decode_vote, encode_log_id, encode_vote};
-use crate::env::{
-    Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, Rng, WatchReceiver, pause, sleep, spawn, timeout,
-};
+use crate::distance::peer_timeout;
+use crate::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, Rng, WatchReceiver, pause, sleep, spawn};
 use crate::error::Barred;
 use crate::group::{Group, Inner};
 use crate::identity::Identity;
 use crate::mutants;
 use crate::network::StreamKind;
-use crate::stream::{StreamError, accept_stream, decode, open_stream};
+use crate::stream::{StreamError, accept_stream, decode, open_eagerly};
 use crate::types::{LogId, Vote};
 use crate::wal::{Lineage, Wal};
 use crate::watched::{WatchReceiverOf, Watched};
@@ -117,7 +116,7 @@ impl<E: Env> Witness<E> {
             return Vec::new();
         }
         let asked = others.iter().map(|&peer| async move {
-            let answer = timeout::<E, _>(START_PATIENCE, self.insist(peer)).await;
+            let answer = peer_timeout(&self.env, peer, START_PATIENCE, self.insist(peer)).await;
             answer.map(|answer| (peer, answer))
         });
         let answers = tokio::select! {
@@ -208,11 +207,11 @@ impl<E: Env> Witness<E> {
 
     /// Checks, by comparing their logs, that this node may follow `peer` or vote for it.
     pub async fn admit(&self, peer: NodeId, group: &Inner<E>, kind: StreamKind) -> Result<(), String> {
-        let Some(committed) = committed(group).filter(|_| !mutants::is("old-copy-votes")) else { return Ok(()) };
         let has_met = self.memory().met.contains(&peer);
         if kind == StreamKind::Heartbeat && has_met {
             return Ok(());
         }
+        let Some(committed) = committed(group).filter(|_| !mutants::is("old-copy-votes")) else { return Ok(()) };
         let answer = self.ask(peer, 0, vec![group.id.0]).await?;
         self.meet(peer, &answer, false);
         let Some(theirs) = answer.logs.first().filter(|log| log.group == group.id.0) else { return Ok(()) };
@@ -292,7 +291,8 @@ impl<E: Env> Witness<E> {
     async fn ask(&self, peer: NodeId, frames: u64, groups: Vec<u32>) -> Result<LogsResponse, String> {
         let asking = async {
             let opened =
-                open_stream(&self.env, &self.identity, peer, Purpose::Logs(LogsStream {}), Lane::Control).await;
+                open_eagerly(&self.env, &self.identity, (peer, None), Purpose::Logs(LogsStream {}), Lane::Control)
+                    .await;
             let (mut tx, mut rx) = match opened {
                 Err(StreamError::Refused { why, .. }) if why.starts_with(PURPOSE) => return Ok(LogsResponse::default()),
                 opened => opened.map_err(|error| error.to_string())?,
@@ -307,7 +307,7 @@ impl<E: Env> Witness<E> {
             asked.await.map_err(|error| error.to_string())
         };
         let silent = || format!("node {peer} did not answer within {ASK_PATIENCE:?} what it knows of the logs");
-        timeout::<E, _>(ASK_PATIENCE, asking).await.ok_or_else(silent)?
+        peer_timeout(&self.env, peer, ASK_PATIENCE, asking).await.ok_or_else(silent)?
     }
 
     /// Answers a peer until it finishes the stream. `followed` returns this node's knowledge of the peer's

@@ -176,6 +176,12 @@ impl<E: Env> GroupLog<E> {
         }
     }
 
+    /// The payload bytes of the entries after `index`.
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
+        let found = lock(&self.group.index).find(index + 1..u64::MAX, u64::MAX);
+        found.iter().map(|entry| u64::from(entry.place.length)).sum()
+    }
+
     /// The last entry of each leader between `first` and `last`.
     pub fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
         lock(&self.group.index).key_log_ids(first, last)

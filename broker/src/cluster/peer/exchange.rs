@@ -1,23 +1,27 @@
 //! Knowledge of the other nodes: each second, nodes exchange wall clock and status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use unibus_proto::id::NodeId;
 use unibus_proto::peer::{Exchange, node_request::Request, node_response::Response};
-use unibus_proto::v1::NodeStatus;
-use unibus_raft_store::Identity;
-use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, now, pause, spawn};
+use unibus_proto::v1::{LinkStatus, NodeStatus};
+use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, Lane, Net, now, pause, spawn};
 use unibus_raft_store::space::SpaceLevel;
+use unibus_raft_store::{Identity, distance};
 
 use super::link::{Link, LinkError};
 
 /// Time between two exchanges with a peer.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Silence after which a peer counts as unreachable: two exchanges missed.
+/// Silence after which a local peer counts as unreachable: two exchanges missed.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Exchanges whose shortest round trip is the distance of a peer.
+const DISTANCE_SAMPLES: usize = 4;
+/// Bytes per second below which this node's own traffic fills no queue: a quarter of a 1 Mbit/s line.
+const QUIET_RATE: u64 = 32_000;
 
 /// The other nodes: the links to them and their last status. Clones share all state.
 pub struct Peers<E: Env> {
@@ -55,12 +59,19 @@ impl<E: Env> Clone for Peers<E> {
 
 struct Peer<E: Env> {
     link: Arc<Link>,
+    /// Carries forwarded publishes, so that small requests do not wait behind them.
+    data_link: Arc<Link>,
+    added: InstantOf<E>,
     heard: Mutex<Heard<E>>,
 }
 
 struct Heard<E: Env> {
     at: Option<InstantOf<E>>,
     round_trip: Duration,
+    /// Time of the last answer to an exchange of this node.
+    answered: Option<InstantOf<E>>,
+    /// The last round trips that no traffic of this node has lengthened.
+    distances: VecDeque<Duration>,
     /// The peer's wall clock.
     clock: Option<Reading>,
     status: Option<NodeStatus>,
@@ -104,6 +115,7 @@ impl<E: Env> Peers<E> {
             let stays = nodes.contains(node);
             if !stays {
                 peer.link.close();
+                peer.data_link.close();
             }
             stays
         });
@@ -115,8 +127,17 @@ impl<E: Env> Peers<E> {
     fn open(&self, node: NodeId) -> Arc<Peer<E>> {
         let (link, run) = Link::new(self.inner.env.clone(), self.inner.identity, node);
         spawn::<E>(run);
-        let heard = Heard { at: None, round_trip: Duration::ZERO, clock: None, status: None };
-        let peer = Arc::new(Peer { link, heard: Mutex::new(heard) });
+        let (data_link, run) = Link::on_lane(self.inner.env.clone(), self.inner.identity, node, Lane::Log);
+        spawn::<E>(run);
+        let heard = Heard {
+            at: None,
+            round_trip: Duration::ZERO,
+            answered: None,
+            distances: VecDeque::new(),
+            clock: None,
+            status: None,
+        };
+        let peer = Arc::new(Peer { link, data_link, added: now::<E>(), heard: Mutex::new(heard) });
         if self.inner.talk.get().is_some() {
             spawn::<E>(self.clone().exchange_with(peer.clone()));
         }
@@ -148,8 +169,12 @@ impl<E: Env> Peers<E> {
                 Ok(Response::Exchange(answer)) => {
                     (talk.hear)(&answer);
                     peer.learn(&self.inner.env, answer, sent.elapsed());
+                    self.note_distance(&peer, sent.elapsed());
                 }
-                Err(LinkError::Lost(_)) => peer.link.reset(),
+                Err(LinkError::Lost(_)) => {
+                    peer.link.reset();
+                    peer.data_link.reset();
+                }
                 Ok(_) | Err(LinkError::NotSent(_)) => {}
             }
             // Until a peer was heard once, its state is unknown.
@@ -161,6 +186,64 @@ impl<E: Env> Peers<E> {
                 }
             }
         }
+    }
+
+    /// Under load, a longer round trip shows a queue and not a distance, so only shorter ones count then.
+    fn note_distance(&self, peer: &Peer<E>, round_trip: Duration) {
+        let net = self.inner.env.net();
+        if net.path(peer.link.peer()).is_none() {
+            return;
+        }
+        let send_rate: u64 = self.ids().into_iter().filter_map(|node| net.path(node)).map(|path| path.send_rate).sum();
+        let distances = &mut peer.heard().distances;
+        if send_rate < QUIET_RATE || distances.iter().all(|known| round_trip < *known) {
+            distances.push_front(round_trip);
+            distances.truncate(DISTANCE_SAMPLES);
+        }
+    }
+
+    /// The longest round trip to a peer.
+    pub fn round_trip(&self) -> Duration {
+        let peers = self.inner.peers.read();
+        peers.keys().map(|node| distance::round_trip(&self.inner.env, *node)).max().unwrap_or_default()
+    }
+
+    /// The time to add to timeouts that suit a local network, for the farthest peer.
+    pub fn allowance(&self) -> Duration {
+        distance::allowance(self.round_trip())
+    }
+
+    /// Silence after which a peer counts as unreachable.
+    fn silence_max(&self, node: NodeId) -> Duration {
+        SILENCE_MAX + distance::allowance(distance::round_trip(&self.inner.env, node))
+    }
+
+    /// The last time at which a peer answered an exchange, which shows that both directions work.
+    pub fn answered_at(&self, node: NodeId) -> Option<InstantOf<E>> {
+        self.peer(node)?.heard().answered
+    }
+
+    /// This node's measurements of its links.
+    pub fn links(&self) -> Vec<LinkStatus> {
+        let describe = |peer: &Arc<Peer<E>>| {
+            let node = peer.link.peer();
+            let heard = peer.heard();
+            let silence = heard.at.unwrap_or(peer.added).elapsed();
+            let loss = self.inner.env.net().path(node).map_or(0.0, |path| path.loss);
+            LinkStatus {
+                node_id: node.0,
+                silent_seconds: if heard.is_within(self.silence_max(node)) { 0 } else { silence.as_secs().max(1) },
+                round_trip_us: heard.distances.iter().min().map_or(0, |distance| distance.as_micros() as u64),
+                loss_per_thousand: (loss * 1_000.0).round() as u32,
+            }
+        };
+        self.all().iter().map(describe).collect()
+    }
+
+    /// Reads a part of the last status of each reachable peer.
+    pub fn reports<T>(&self, read: impl Fn(&NodeStatus) -> T) -> BTreeMap<NodeId, T> {
+        let reachable = self.all().into_iter().filter(|peer| self.is_reachable(peer.link.peer()));
+        reachable.filter_map(|peer| Some((peer.link.peer(), read(peer.heard().status.as_ref()?)))).collect()
     }
 
     fn peer(&self, node: NodeId) -> Option<Arc<Peer<E>>> {
@@ -181,7 +264,12 @@ impl<E: Env> Peers<E> {
         self.all().iter().filter_map(|peer| peer.link.down()).collect()
     }
 
-    /// The link to a peer.
+    /// The link for publishes and other large requests to a peer.
+    pub fn data_link(&self, node: NodeId) -> Option<Arc<Link>> {
+        self.peer(node).map(|peer| peer.data_link.clone())
+    }
+
+    /// The link for small requests to a peer.
     pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.peer(node).map(|peer| peer.link.clone())
     }
@@ -202,9 +290,9 @@ impl<E: Env> Peers<E> {
         heard.status = said.status;
     }
 
-    /// Returns true if a peer was heard within the last two seconds.
+    /// Returns true if a peer was heard within the last two seconds, plus the allowance for its distance.
     pub fn is_reachable(&self, node: NodeId) -> bool {
-        self.is_heard(node, SILENCE_MAX)
+        self.is_heard(node, self.silence_max(node))
     }
 
     /// Returns true if a peer was heard within `age`.
@@ -228,14 +316,14 @@ impl<E: Env> Peers<E> {
 
     /// Number of reachable peers.
     pub fn reachable(&self) -> usize {
-        self.all().iter().filter(|peer| peer.heard().is_within(SILENCE_MAX)).count()
+        self.all().iter().filter(|peer| self.is_reachable(peer.link.peer())).count()
     }
 
-    /// A peer's current wall clock; `None` if it was not read within two seconds, as it may have been set since.
+    /// A peer's current wall clock; `None` if it was not read recently, as it may have been set since.
     pub fn clock_of(&self, node: NodeId) -> Option<u64> {
         let since_boot = self.inner.env.clock().since_boot();
         let clock = self.peer(node)?.heard().clock?;
-        (clock.age(since_boot) <= SILENCE_MAX).then(|| clock.carried_to(since_boot))
+        (clock.age(since_boot) <= self.silence_max(node)).then(|| clock.carried_to(since_boot))
     }
 
     /// A peer's last status, with this node's own measurements; `None` for a node that is not a peer.
@@ -246,7 +334,7 @@ impl<E: Env> Peers<E> {
         let offset = |reading: Reading| reading.carried_to(clock.since_boot()) as i64 - clock.now_ms() as i64;
         Some(NodeStatus {
             node_id: node.0,
-            reachable: heard.is_within(SILENCE_MAX),
+            reachable: heard.is_within(self.silence_max(node)),
             round_trip_us: heard.round_trip.as_micros() as u64,
             clock_offset_ms: heard.clock.map_or(0, offset),
             ..heard.status.clone().unwrap_or_default()
@@ -258,6 +346,7 @@ impl<E: Env> Peer<E> {
     fn learn(&self, env: &E, answer: Exchange, round_trip: Duration) {
         let mut heard = self.heard();
         heard.at = Some(now::<E>());
+        heard.answered = heard.at;
         heard.round_trip = round_trip;
         // If this process was suspended while the answer waited, the answer does not tell the current time.
         if round_trip <= SILENCE_MAX {

@@ -21,12 +21,14 @@ const JOINED: &[u8] = b"now a member: connect again";
 pub(super) struct Incoming {
     open: RwLock<Vec<(NodeId, bool, Connection)>>,
     member_streams: u32,
+    member_window: u32,
 }
 
 impl Incoming {
-    /// Creates an empty set of connections; a member may open `member_streams` concurrent streams.
-    pub fn new(member_streams: u32) -> Self {
-        Self { open: RwLock::default(), member_streams }
+    /// Creates an empty set of connections; a member may open `member_streams` concurrent streams, with
+    /// `member_window` unread bytes in all.
+    pub fn new(member_streams: u32, member_window: u32) -> Self {
+        Self { open: RwLock::default(), member_streams, member_window }
     }
 
     /// Adds a connection; returns false when there are too many guests.
@@ -36,6 +38,7 @@ impl Incoming {
         let is_member = is_member(peer);
         if is_member {
             connection.set_max_concurrent_bi_streams(self.member_streams.into());
+            connection.set_receive_window(self.member_window.into());
         } else if open.iter().filter(|(_, was_member, _)| !was_member).count() >= GUESTS_MAX {
             return false;
         }

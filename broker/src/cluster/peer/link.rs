@@ -1,4 +1,4 @@
-//! Requests to other nodes: one long-lived stream per peer carries `NodeRequest` and `NodeResponse` frames, matched
+//! Requests to other nodes: a long-lived stream to a peer carries `NodeRequest` and `NodeResponse` frames, matched
 //! by id and answered in any order.
 //!
 //! The client side keeps the stream open and reconnects by itself. A request that was certainly not sent fails as
@@ -20,7 +20,8 @@ use unibus_proto::peer::{
     NodeRequest, NodeResponse, NodeStream, node_request::Request, node_response::Response, stream_open::Purpose,
 };
 use unibus_raft_store::Identity;
-use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, sleep, timeout};
+use unibus_raft_store::distance::{allowance, peer_timeout, round_trip};
+use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, sleep, timeout};
 use unibus_raft_store::stream::open_stream;
 
 /// Most unanswered requests to one peer.
@@ -47,10 +48,25 @@ pub enum LinkError {
 pub struct Link {
     peer: NodeId,
     state: Mutex<State>,
-    outgoing: mpsc::Sender<(u64, Bytes)>,
+    outgoing: mpsc::Sender<(u64, Frame)>,
     reset: mpsc::Sender<()>,
     /// Closed when the peer is no longer a member.
     open: Semaphore,
+    /// Returns the time to add to timeouts at the distance of the peer.
+    allowance: Box<dyn Fn() -> Duration + Send + Sync>,
+}
+
+/// An encoded request or response.
+struct Frame {
+    bytes: Bytes,
+    /// True for a status, which differs little from the previous one.
+    is_status: bool,
+}
+
+impl Frame {
+    async fn send(self, tx: &mut impl FrameTx) -> Result<(), NetError> {
+        if self.is_status { tx.send_repetitive(self.bytes).await } else { tx.send(vec![self.bytes]).await }
+    }
 }
 
 #[derive(Default)]
@@ -82,11 +98,24 @@ impl Link {
         identity: Identity,
         peer: NodeId,
     ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
+        Self::on_lane(env, identity, peer, Lane::Control)
+    }
+
+    /// Like [`new`](Self::new), with the priority of `lane`.
+    pub fn on_lane<E: Env>(
+        env: E,
+        identity: Identity,
+        peer: NodeId,
+        lane: Lane,
+    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
+        let measured = env.clone();
+        let allowance = Box::new(move || allowance(round_trip(&measured, peer)));
         let (outgoing, frames) = mpsc::channel(IN_FLIGHT_MAX);
         let (reset, resets) = mpsc::channel(1);
         let state = State { down: Some("not connected yet".into()), ..State::default() };
-        let link = Arc::new(Self { peer, state: Mutex::new(state), outgoing, reset, open: Semaphore::new(0) });
-        let run = Arc::clone(&link).run(env, identity, frames, resets);
+        let link =
+            Arc::new(Self { peer, state: Mutex::new(state), outgoing, reset, open: Semaphore::new(0), allowance });
+        let run = Arc::clone(&link).run(env, identity, lane, frames, resets);
         (link, run)
     }
 
@@ -95,13 +124,15 @@ impl Link {
         self.peer
     }
 
-    /// Sends a request and waits for its answer, at most for `patience`.
+    /// Sends a request and waits for its answer, at most for `patience` plus the allowance for the peer's distance.
     pub async fn request<E: Env>(&self, request: Request, patience: Duration) -> Result<Response, LinkError> {
         let (answer, answered) = oneshot::channel();
         let id = self.register(answer)?;
         let _forget = Forget(self, id);
-        let frame = NodeRequest { id, request: Some(request) }.encode_to_vec();
-        if self.outgoing.try_send((id, frame.into())).is_err() {
+        let patience = patience + (self.allowance)();
+        let is_status = matches!(request, Request::Exchange(_));
+        let bytes = NodeRequest { id, request: Some(request) }.encode_to_vec().into();
+        if self.outgoing.try_send((id, Frame { bytes, is_status })).is_err() {
             return Err(LinkError::NotSent(format!("the queue to node {} is full", self.peer)));
         }
         match timeout::<E, _>(patience, answered).await {
@@ -157,13 +188,14 @@ impl Link {
         self: Arc<Self>,
         env: E,
         identity: Identity,
-        mut frames: mpsc::Receiver<(u64, Bytes)>,
+        lane: Lane,
+        mut frames: mpsc::Receiver<(u64, Frame)>,
         mut resets: mpsc::Receiver<()>,
     ) {
         while !self.open.is_closed() {
             let purpose = Purpose::Node(NodeStream {});
-            let opening = open_stream::<E>(&env, &identity, self.peer, purpose, Lane::Log);
-            let why = match timeout::<E, _>(CONNECT_PATIENCE, opening).await {
+            let opening = open_stream::<E>(&env, &identity, self.peer, purpose, lane);
+            let why = match peer_timeout(&env, self.peer, CONNECT_PATIENCE, opening).await {
                 Some(Ok(stream)) => self.carry::<E>(stream, &mut frames, &mut resets).await,
                 Some(Err(error)) => error.to_string(),
                 None => format!("no connection within {CONNECT_PATIENCE:?}"),
@@ -176,7 +208,7 @@ impl Link {
     async fn carry<E: Env>(
         &self,
         (tx, rx): Duplex<E::Net>,
-        frames: &mut mpsc::Receiver<(u64, Bytes)>,
+        frames: &mut mpsc::Receiver<(u64, Frame)>,
         resets: &mut mpsc::Receiver<()>,
     ) -> String {
         while resets.try_recv().is_ok() {}
@@ -207,13 +239,13 @@ impl Link {
         }
     }
 
-    async fn write_requests(&self, mut tx: impl FrameTx, frames: &mut mpsc::Receiver<(u64, Bytes)>) -> String {
+    async fn write_requests(&self, mut tx: impl FrameTx, frames: &mut mpsc::Receiver<(u64, Frame)>) -> String {
         while let Some((id, frame)) = frames.recv().await {
             match self.state().waiting.get_mut(&id) {
                 Some(waiting) => waiting.sent = true,
                 None => continue,
             }
-            if let Err(error) = tx.send(vec![frame]).await {
+            if let Err(error) = frame.send(&mut tx).await {
                 return error.to_string();
             }
         }
@@ -273,7 +305,9 @@ async fn read_requests<E: Env>(mut rx: <E::Net as Net>::Rx, requests: mpsc::Send
 
 async fn write_responses<E: Env>(mut tx: <E::Net as Net>::Tx, mut responses: mpsc::Receiver<NodeResponse>) -> String {
     while let Some(response) = responses.recv().await {
-        if let Err(error) = tx.send(vec![response.encode_to_vec().into()]).await {
+        let is_status = matches!(response.response, Some(Response::Exchange(_)));
+        let frame = Frame { bytes: response.encode_to_vec().into(), is_status };
+        if let Err(error) = frame.send(&mut tx).await {
             return error.to_string();
         }
     }

@@ -1,11 +1,28 @@
 //! Streams between the nodes: framing, QUIC, the acceptor of streams that peers open, and the requests that nodes
 //! send each other.
 
+mod compression;
+mod congestion;
 mod driver;
 pub mod exchange;
 pub mod frame;
 mod incoming;
 pub mod link;
+mod paths;
 pub mod quic;
 pub mod stream;
 mod transport;
+
+/// Describes a broken link between two running nodes, each given by its name and peer address.
+pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
+    let (first, first_address) = one.min(other);
+    let (second, second_address) = one.max(other);
+    let mut ports =
+        [first_address, second_address].map(|address| address.rsplit(':').next().unwrap_or(address)).to_vec();
+    ports.dedup();
+    format!(
+        "{first} and {second} cannot reach each other on UDP {}; let the firewalls pass UDP between {first_address} \
+         and {second_address} in both directions",
+        ports.join(" and ")
+    )
+}

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -19,13 +19,15 @@ use quinn::{Connection, ConnectionError, Endpoint, VarInt};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc};
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_raft_store::env::{Duplex, Lane, Net, NetError};
+use unibus_raft_store::distance::{ALLOWANCE_MAX, allowance};
+use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
 
 use super::driver::GatheringRuntime;
 use super::incoming::{Incoming, LEFT};
-use super::stream::{QuicRx, QuicTx};
+use super::paths::{Paths, SAMPLE_INTERVAL};
+use super::stream::{QuicRx, QuicTx, duplex};
 pub use super::transport::{QuicError, QuicSettings};
-use super::transport::{configs, endpoint, member_streams, socket, transport};
+use super::transport::{configs, endpoint, member_streams, member_window, socket, transport};
 use crate::setup::certs;
 use crate::setup::tls::Material;
 
@@ -65,6 +67,7 @@ struct Inner {
     accepted: Mutex<mpsc::Receiver<Accepted>>,
     handshakes: AtomicUsize,
     incoming: Incoming,
+    paths: Paths,
 }
 
 impl QuicNet {
@@ -87,9 +90,11 @@ impl QuicNet {
             slots: RwLock::default(),
             accepted: Mutex::new(accepted),
             handshakes: AtomicUsize::new(0),
-            incoming: Incoming::new(member_streams(settings.groups)),
+            incoming: Incoming::new(member_streams(settings.groups), member_window(settings.groups)),
+            paths: Paths::default(),
         });
         tokio::spawn(listen(inner.clone(), sender));
+        tokio::spawn(measure(Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
 
@@ -111,6 +116,15 @@ impl QuicNet {
         self.inner.endpoint.close(CLOSED_DONE, b"the node is shutting down");
         // Peers learn of it at once if the last packets arrive; otherwise they time out.
         drop(tokio::time::timeout(Duration::from_millis(500), self.inner.endpoint.wait_idle()).await);
+    }
+}
+
+/// Samples the paths for as long as the network exists.
+async fn measure(inner: Weak<Inner>) {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let Some(inner) = inner.upgrade() else { return };
+        inner.paths.sample();
     }
 }
 
@@ -151,7 +165,7 @@ async fn serve(inner: &Inner, connection: Connection, accepted: mpsc::Sender<Acc
     }
     tracing::debug!(%peer, %from, "peer connected");
     while let Ok((send, receive)) = connection.accept_bi().await {
-        if accepted.send((peer, (QuicTx::new(send), QuicRx::new(receive)))).await.is_err() {
+        if accepted.send((peer, duplex(&connection, send, receive))).await.is_err() {
             break;
         }
     }
@@ -191,6 +205,7 @@ impl Inner {
         let inner = self.clone();
         let dial = tokio::spawn(async move {
             let dialed = inner.dial(peer).await?;
+            inner.paths.add(peer, &dialed);
             *connection = Some(dialed.clone());
             Ok(dialed)
         });
@@ -209,6 +224,7 @@ impl Inner {
                 let why = |error: &dyn std::fmt::Display| format!("{to}: {error}");
                 let connecting = self.endpoint.connect_with(client, to, name).map_err(|error| why(&error))?;
                 let connection = connecting.await.map_err(|error| why(&error))?;
+                self.paths.note_handshake(peer, connection.rtt());
                 confirmed(&connection).await.map_err(|error| why(&error))?;
                 Ok::<_, String>(connection)
             }
@@ -239,9 +255,10 @@ impl Inner {
             let usable = found.filter(|address| speaks_ipv6 || address.is_ipv4()).collect();
             self.dial_any(peer, usable).await.map_err(unreachable)
         };
-        let connection = tokio::time::timeout(DIAL_PATIENCE, dial)
+        let round_trip = self.paths.stats(peer).unwrap_or_default().round_trip;
+        let connection = tokio::time::timeout(DIAL_PATIENCE + allowance(round_trip).min(ALLOWANCE_MAX), dial)
             .await
-            .map_err(|_| unreachable(format!("no answer within {DIAL_PATIENCE:?}")))??;
+            .map_err(|_| unreachable(format!("no answer within {DIAL_PATIENCE:?} on UDP")))??;
         match self.authenticate(&connection) {
             Ok(node) if node == peer => Ok(connection),
             Ok(node) => Err(refuse(&connection, &unreachable(format!("node {node} answers there")).to_string())),
@@ -287,7 +304,7 @@ impl Net for QuicNet {
             Lane::Bulk => 0,
         };
         send.set_priority(priority).map_err(|error| NetError::Closed(error.to_string()))?;
-        Ok((QuicTx::new(send), QuicRx::new(receive)))
+        Ok(duplex(&connection, send, receive))
     }
 
     fn set_peers(&self, peers: BTreeMap<NodeId, String>) {
@@ -304,6 +321,15 @@ impl Net for QuicNet {
             known.contains(node)
         });
         self.inner.incoming.cut(|peer| self.inner.knows(peer));
+        self.inner.paths.retain(|peer| known.contains(&peer));
+    }
+
+    fn path(&self, peer: NodeId) -> Option<PathStats> {
+        self.inner.paths.stats(peer)
+    }
+
+    fn is_legacy(&self, peer: NodeId) -> bool {
+        self.inner.paths.is_legacy(peer)
     }
 
     async fn accept(&self) -> Result<(NodeId, Duplex<Self>), NetError> {

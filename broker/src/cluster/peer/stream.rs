@@ -1,10 +1,28 @@
 //! The two halves of a QUIC stream as streams of frames.
 
 use bytes::Bytes;
-use quinn::VarInt;
-use unibus_raft_store::env::{FrameRx, FrameTx, NetError};
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{Connection, VarInt};
+use unibus_raft_store::env::{FrameRx, FrameTx, NetError, Received};
 
+use super::compression::{Dictionary, PLAIN};
 use super::frame::{self, FrameDecoder};
+use crate::setup::tls::PEER_ALPN_2;
+
+/// True if a connection speaks only "unibus-peer/1".
+pub(super) fn is_legacy(connection: &Connection) -> bool {
+    let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    handshake.is_none_or(|handshake| handshake.protocol.as_deref() != Some(PEER_ALPN_2))
+}
+
+/// Wraps the halves of a stream of `connection`.
+pub(super) fn duplex(connection: &Connection, send: quinn::SendStream, receive: quinn::RecvStream) -> (QuicTx, QuicRx) {
+    let compresses = !is_legacy(connection);
+    let tx = QuicTx { stream: send, broken: false, finished: false, dictionary: compresses.then(Dictionary::default) };
+    let rx =
+        QuicRx { stream: receive, decoder: FrameDecoder::default(), dictionary: compresses.then(Dictionary::default) };
+    (tx, rx)
+}
 
 /// The sending half of a stream.
 pub struct QuicTx {
@@ -12,11 +30,21 @@ pub struct QuicTx {
     /// Set when the future of a send was dropped within a frame: nothing may follow it.
     broken: bool,
     finished: bool,
+    /// `None` for a legacy peer.
+    dictionary: Option<Dictionary>,
 }
 
 impl QuicTx {
-    pub(super) fn new(stream: quinn::SendStream) -> Self {
-        Self { stream, broken: false, finished: false }
+    async fn write(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
+        if self.broken {
+            return Err(NetError::Closed("an earlier frame was not sent to its end".into()));
+        }
+        let prefix = frame::prefix(&parts).map_err(|error| NetError::Malformed(error.to_string()))?;
+        parts.insert(0, prefix);
+        self.broken = true;
+        self.stream.write_all_chunks(&mut parts).await.map_err(|error| NetError::Closed(error.to_string()))?;
+        self.broken = false;
+        Ok(())
     }
 }
 
@@ -31,15 +59,17 @@ impl Drop for QuicTx {
 
 impl FrameTx for QuicTx {
     async fn send(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
-        if self.broken {
-            return Err(NetError::Closed("an earlier frame was not sent to its end".into()));
+        if self.dictionary.is_some() {
+            parts.insert(0, Bytes::from_static(&[PLAIN]));
         }
-        let prefix = frame::prefix(&parts).map_err(|error| NetError::Malformed(error.to_string()))?;
-        parts.insert(0, prefix);
-        self.broken = true;
-        self.stream.write_all_chunks(&mut parts).await.map_err(|error| NetError::Closed(error.to_string()))?;
-        self.broken = false;
-        Ok(())
+        self.write(parts).await
+    }
+
+    async fn send_repetitive(&mut self, frame: Bytes) -> Result<(), NetError> {
+        match self.dictionary.as_mut().and_then(|dictionary| dictionary.compress(&frame)) {
+            Some(compressed) => self.write(vec![compressed]).await,
+            None => self.send(vec![frame]).await,
+        }
     }
 
     async fn finish(&mut self) -> Result<(), NetError> {
@@ -56,24 +86,35 @@ impl FrameTx for QuicTx {
 pub struct QuicRx {
     stream: quinn::RecvStream,
     decoder: FrameDecoder,
-}
-
-impl QuicRx {
-    pub(super) fn new(stream: quinn::RecvStream) -> Self {
-        Self { stream, decoder: FrameDecoder::default() }
-    }
+    /// `None` for a legacy peer.
+    dictionary: Option<Dictionary>,
 }
 
 impl FrameRx for QuicRx {
     async fn recv(&mut self) -> Result<Option<Bytes>, NetError> {
         loop {
-            let frame = self.decoder.poll_frame().map_err(|error| NetError::Malformed(error.to_string()))?;
-            if frame.is_some() {
+            if let Received::Frame(frame) = self.recv_or_progress().await? {
                 return Ok(frame);
             }
+        }
+    }
+
+    async fn recv_or_progress(&mut self) -> Result<Received, NetError> {
+        let mut arrived = 0;
+        loop {
+            let frame = self.decoder.poll_frame().map_err(|error| NetError::Malformed(error.to_string()))?;
+            match (frame, &mut self.dictionary) {
+                (Some(frame), Some(dictionary)) => return Ok(Received::Frame(Some(dictionary.decode(frame)?))),
+                (Some(frame), None) => return Ok(Received::Frame(Some(frame))),
+                (None, Some(_)) if arrived > 0 => return Ok(Received::Progress(arrived)),
+                (None, _) => {}
+            }
             match self.stream.read_chunk(usize::MAX, true).await {
-                Ok(Some(chunk)) => self.decoder.push(&chunk.bytes),
-                Ok(None) if self.decoder.is_empty() => return Ok(None),
+                Ok(Some(chunk)) => {
+                    arrived += chunk.bytes.len();
+                    self.decoder.push(&chunk.bytes);
+                }
+                Ok(None) if self.decoder.is_empty() => return Ok(Received::Frame(None)),
                 Ok(None) => return Err(NetError::Closed("the stream ended within a frame".into())),
                 Err(error) => return Err(NetError::Closed(error.to_string())),
             }

@@ -13,18 +13,18 @@ use quinn_proto::HashedConnectionIdGenerator;
 use sha2::{Digest, Sha256};
 use unibus_proto::id::{ClusterId, NodeId};
 
+use super::congestion::LossTolerance;
 use super::incoming::GUEST_STREAMS_MAX;
 use crate::env::listen;
 use crate::setup::tls::{self, Material, TlsError};
 
-/// Most bytes in flight on one connection; also the largest frame.
-const RECEIVE_WINDOW: u32 = 16 << 20;
-/// Smaller than the connection's window, so that one stream cannot starve the others.
-const STREAM_RECEIVE_WINDOW: u32 = 4 << 20;
-const SEND_WINDOW: u64 = 16 << 20;
+/// Maximum unread bytes on the connection of a node that is not a member.
+const GUEST_RECEIVE_WINDOW: u32 = 16 << 20;
+/// Maximum unread bytes on a stream: 200 Mbit/s at a round trip of 300 ms.
+const STREAM_RECEIVE_WINDOW: u32 = 8 << 20;
 const UNI_STREAMS_MAX: u32 = 8;
-/// Streams per group: append, control, snapshot, and the same number again while a leader changes.
-const BIDI_STREAMS_PER_GROUP: u32 = 8;
+/// Streams per group: append, snapshot, and small requests that overlap; twice that while a leader changes.
+const BIDI_STREAMS_PER_GROUP: u32 = 20;
 /// Streams beside those of the groups: forwarding and formation.
 const BIDI_STREAMS_EXTRA: u32 = 64;
 const INCOMING_MAX: usize = 64;
@@ -35,7 +35,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// one, they would shrink the window to nothing. Real losses on a LAN are detected by time, within a millisecond.
 const REORDERED_MAX: u32 = 256;
 const REORDERED_RTTS: f32 = 2.0;
-/// Nodes are close to each other; with quinn's default (333 ms), a lost first packet costs a second.
+/// A distant peer gets the first packet twice, which does no harm. With quinn's default (333 ms), a lost first packet costs a second.
 const INITIAL_RTT: Duration = Duration::from_millis(60);
 /// The same number of datagrams as in quinn's default window.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 10;
@@ -107,6 +107,12 @@ pub(super) fn member_streams(groups: u32) -> u32 {
     groups.saturating_mul(BIDI_STREAMS_PER_GROUP).saturating_add(BIDI_STREAMS_EXTRA)
 }
 
+/// Maximum unread bytes on a member's connection. Every group's log, the forwarded publishes and the ephemeral
+/// messages may fill their streams, and heartbeats still find room.
+pub(super) fn member_window(groups: u32) -> u32 {
+    groups.saturating_add(3).saturating_mul(STREAM_RECEIVE_WINDOW)
+}
+
 /// Settings for both directions: data in flight, and the time after which a peer counts as gone.
 pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfig, QuicError> {
     let idle = IdleTimeout::try_from(IDLE).map_err(|error| QuicError::Setting(error.to_string()))?;
@@ -115,17 +121,18 @@ pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfi
         // Every connection begins as a guest's: granted streams cannot be taken back.
         .max_concurrent_bidi_streams(GUEST_STREAMS_MAX.into())
         .max_concurrent_uni_streams(UNI_STREAMS_MAX.into())
-        .receive_window(RECEIVE_WINDOW.into())
+        .receive_window(GUEST_RECEIVE_WINDOW.into())
         .stream_receive_window(STREAM_RECEIVE_WINDOW.into())
-        .send_window(SEND_WINDOW)
+        .send_window(member_window(settings.groups).into())
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(INITIAL_RTT)
         .packet_threshold(REORDERED_MAX)
         .time_threshold(REORDERED_RTTS)
         .datagram_receive_buffer_size(None);
+    let mut congestion = CubicConfig::default();
     if let Some(mtu) = settings.initial_mtu {
-        let (mut discovery, mut congestion) = (MtuDiscoveryConfig::default(), CubicConfig::default());
+        let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(mtu);
         let first = mtu.min(FIRST_DATAGRAM_MAX);
         if settings.listen.ip().is_loopback() {
@@ -139,8 +146,8 @@ pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfi
         // A window below one datagram would never send it.
         congestion.initial_window(INITIAL_WINDOW_DATAGRAMS * u64::from(mtu));
         transport.initial_mtu(first).mtu_discovery_config(Some(discovery));
-        transport.congestion_controller_factory(Arc::new(congestion));
     }
+    transport.congestion_controller_factory(Arc::new(LossTolerance(Arc::new(congestion))));
     Ok(transport)
 }
 

@@ -100,12 +100,12 @@ impl Listeners {
         (Feed { listeners: Arc::clone(self), id }, woken)
     }
 
-    /// Resolves when every connected node has confirmed the current listeners, or after 500 ms.
-    pub async fn told<E: Env>(&self) {
+    /// Resolves when every connected node has confirmed the current listeners, or after 500 ms plus `allowance`.
+    pub async fn told<E: Env>(&self, allowance: Duration) {
         let waiting: Vec<_> = self.state().feeds.values_mut().filter_map(FeedState::wait).collect();
         if !waiting.is_empty() {
             // A feed that ends drops its sender, as there is no node left to tell.
-            timeout::<E, _>(TOLD_PATIENCE, futures::future::join_all(waiting)).await;
+            timeout::<E, _>(TOLD_PATIENCE + allowance, futures::future::join_all(waiting)).await;
         }
     }
 

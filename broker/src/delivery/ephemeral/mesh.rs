@@ -9,7 +9,8 @@ use tokio::sync::mpsc;
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::peer::{EphemeralFrame, EphemeralStream, InterestFrame};
 use unibus_proto::peer::{ephemeral_frame::Frame, stream_open::Purpose};
-use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, sleep, spawn, timeout};
+use unibus_raft_store::distance::peer_timeout;
+use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, Received, sleep, spawn, timeout};
 use unibus_raft_store::stream::open_stream;
 
 use super::Ephemeral;
@@ -23,10 +24,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 /// Pause between two attempts to connect.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
-/// Interval between two signs of life.
-const ALIVE_EVERY: Duration = Duration::from_secs(1);
+/// Interval between two signs of life. Earlier versions give up after 3 s.
+const ALIVE_EVERY: Duration = Duration::from_secs(2);
 /// A peer that is silent for longer counts as gone: two signs of life are missing.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 impl<E: Env> Ephemeral<E> {
     /// Keeps a stream to each peer, and follows changes of the peers.
@@ -62,7 +63,7 @@ impl<E: Env> Ephemeral<E> {
         while !outbox.is_closed() {
             let purpose = Purpose::Ephemeral(EphemeralStream {});
             let opening = open_stream::<E>(&self.inner.env, &self.inner.identity, peer, purpose, Lane::Log);
-            let why = match timeout::<E, _>(CONNECT_PATIENCE, opening).await {
+            let why = match peer_timeout(&self.inner.env, peer, CONNECT_PATIENCE, opening).await {
                 Some(Ok(stream)) => carry::<E>(&outbox, stream, &mut woken).await,
                 Some(Err(error)) => error.to_string(),
                 None => format!("no connection within {CONNECT_PATIENCE:?}"),
@@ -125,11 +126,13 @@ async fn learn<E: Env>(outbox: &Outbox, mut rx: impl FrameRx) -> String {
 
 /// Receives the peer's next frame; the error is the reason why the stream ends.
 async fn hear<E: Env, M: Message + Default>(rx: &mut impl FrameRx) -> Result<M, String> {
-    match timeout::<E, _>(SILENCE_MAX, rx.recv()).await {
-        Some(Ok(Some(frame))) => M::decode(frame).map_err(|error| format!("a frame cannot be decoded: {error}")),
-        Some(Ok(None)) => Err("closed by the peer".into()),
-        Some(Err(error)) => Err(error.to_string()),
-        None => Err(format!("the peer was silent for {SILENCE_MAX:?}")),
+    loop {
+        let received = timeout::<E, _>(SILENCE_MAX, rx.recv_or_progress()).await;
+        let received = received.ok_or_else(|| format!("the peer was silent for {SILENCE_MAX:?}"))?;
+        if let Received::Frame(frame) = received.map_err(|error| error.to_string())? {
+            return M::decode(frame.ok_or("closed by the peer")?)
+                .map_err(|error| format!("a frame cannot be decoded: {error}"));
+        }
     }
 }
 
@@ -146,7 +149,7 @@ async fn write(outbox: &Outbox, mut tx: impl FrameTx, woken: &mut mpsc::Receiver
     }
 }
 
-/// Sends the rooms that this node listens to, and a sign of life each second.
+/// Sends the rooms that this node listens to, and signs of life.
 async fn tell<E: Env>(mut tx: impl FrameTx, feed: &Feed, woken: &mut mpsc::Receiver<()>) -> String {
     loop {
         let frame = feed.frame().encode_to_vec();

@@ -131,7 +131,7 @@ impl<E: Env> Ephemeral<E> {
 
     /// Resolves when the nodes that have a stream to this one know the rooms that it listens to, or after 500 ms.
     pub async fn told(&self) {
-        self.inner.listeners.told::<E>().await;
+        self.inner.listeners.told::<E>(self.inner.shards.peers().allowance()).await;
     }
 
     /// Number of nodes that have confirmed the rooms that this one listens to.

@@ -201,6 +201,8 @@ impl<E: Env> Service<E> {
             certificates: self.inner.certificates.get(),
             published: Some(counted.published),
             delivered: Some(counted.delivered),
+            links: self.shards().peers().links(),
+            placement: self.shards().placement().into(),
             ..NodeStatus::default()
         }
     }
@@ -247,7 +249,7 @@ impl<E: Env> Service<E> {
     /// would name the last leader until there is a new one.
     pub(super) fn leader_heard(&self, replica: &Group<E>) -> Option<NodeId> {
         replica.leader().filter(|&leader| match leader == self.node() {
-            true => replica.leads_majority(SILENCE_MAX),
+            true => replica.leads_majority(SILENCE_MAX + self.shards().peers().allowance()),
             false => self.shards().peers().is_reachable(leader),
         })
     }

@@ -7,6 +7,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::{NodeStatus, ReplicaStatus};
 
+use crate::cluster::peer::describe_cut;
 use crate::node::replica_health::name_groups;
 
 /// Lag, in entries, from which a replica is reported: a busy group writes this much in a second.
@@ -31,6 +32,7 @@ pub(in crate::service) fn of(nodes: &[NodeStatus], groups: impl Iterator<Item = 
     let (mut problems, groups) = (BTreeSet::new(), groups.collect::<Vec<_>>());
     leaderless(nodes, &groups, &mut problems);
     log_time(nodes, &groups, &mut problems);
+    cut_links(nodes, &mut problems);
     groups.iter().for_each(|group| of_group(nodes, *group, &mut problems));
     nodes.iter().for_each(|node| of_node(node, &mut problems));
     nodes.iter().for_each(|node| cut_off(nodes, node, groups.len(), &mut problems));
@@ -85,12 +87,33 @@ fn fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
     nodes.iter().filter(is_fast).map(|node| node.name.as_str()).collect()
 }
 
+/// The silence of the link from `node` to `other`, as `node` reports it; zero while the link works.
+fn link_silence(node: &NodeStatus, other: &NodeStatus) -> Option<Duration> {
+    let link = node.links.iter().find(|link| node.reachable && link.node_id == other.node_id)?;
+    Some(Duration::from_secs(link.silent_seconds))
+}
+
+/// Reports pairs of running nodes that do not hear each other.
+fn cut_links(nodes: &[NodeStatus], problems: &mut Problems) {
+    let has_been_running = |node: &&NodeStatus| match node.reachable {
+        true => Duration::from_millis(node.uptime_ms) >= SILENT_MAX,
+        false => nodes.iter().any(|witness| link_silence(witness, node) == Some(Duration::ZERO)),
+    };
+    for unheard in nodes.iter().filter(has_been_running) {
+        for node in nodes.iter().filter(|node| link_silence(node, unheard) >= Some(SILENT_MAX)) {
+            let text = describe_cut((&node.name, &node.peer_address), (&unheard.name, &unheard.peer_address));
+            problems.insert((Severity::Degraded, text));
+        }
+    }
+}
+
 /// Reports a node that is heard but gets no entries from live leaders. A node that detects it reports it itself.
 fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut Problems) {
     if !node.reachable || !node.not_ready.is_empty() {
         return;
     }
-    for leader in nodes.iter().filter(|leader| leader.reachable) {
+    let hears_it = |leader: &&NodeStatus| leader.reachable && link_silence(leader, node).unwrap_or_default().is_zero();
+    for leader in nodes.iter().filter(hears_it) {
         let silence = |replica: &ReplicaStatus| {
             let follower = replica.followers.iter().find(|follower| follower.node_id == node.node_id)?;
             let silent = Duration::from_millis(follower.silent_ms);
@@ -142,7 +165,7 @@ fn of_node(node: &NodeStatus, problems: &mut Problems) {
         problems.insert((Severity::Damage, format!("{name}, when it was last heard: {why}")));
     }
     if !node.reachable {
-        problems.insert((Severity::Degraded, format!("{name} is not reachable at {}", node.peer_address)));
+        problems.insert((Severity::Degraded, format!("{name} is not reachable at {} (UDP)", node.peer_address)));
         return;
     }
     for why in &node.not_ready {
@@ -161,7 +184,7 @@ fn of_node(node: &NodeStatus, problems: &mut Problems) {
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::v1::FollowerStatus;
+    use unibus_proto::v1::{FollowerStatus, LinkStatus};
 
     use super::*;
 
@@ -178,6 +201,26 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_none() {
         assert_eq!(problems(&[node(1, 1), node(2, 1), node(3, 1)]), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_cut_between_running_nodes_is_named_once_and_a_dead_node_is_no_cut() {
+        let mut nodes = [node(1, 2), node(2, 2), node(3, 2)];
+        for (node, links) in nodes.iter_mut().zip([[(2, 0), (3, 9)], [(1, 0), (3, 0)], [(1, 9), (2, 0)]]) {
+            node.links = links
+                .map(|(node_id, silent_seconds)| LinkStatus { node_id, silent_seconds, ..Default::default() })
+                .into();
+            node.peer_address = format!("10.0.0.{}:7401", node.node_id);
+            node.uptime_ms = 60_000;
+        }
+        let cuts = |nodes: &[NodeStatus]| {
+            problems(nodes).concat().matches("n1 and n3 cannot reach each other on UDP 7401;").count()
+        };
+        assert_eq!(cuts(&nodes), 1, "as n2 sees it");
+        nodes[2].reachable = false;
+        assert_eq!(cuts(&nodes), 1, "as n1 sees it");
+        nodes[1].links[1].silent_seconds = 9;
+        assert_eq!(cuts(&nodes), 0);
     }
 
     #[test]

@@ -73,11 +73,15 @@ impl<E: Env> Subscription<E> {
         }
     }
 
-    /// Fails when this node gets no new entries for want of disk space, so that the subscriber resumes on another
-    /// node. Entries that are already here are delivered first.
+    /// Fails when new entries do not reach this node, so that the subscriber resumes on another one. Entries that are
+    /// already here are delivered first.
     fn check_fed(&self) -> Outcome<()> {
-        let why = self.service.shards().starved().filter(|_| self.caught_up && self.taken.is_empty());
-        why.map_or(Ok(()), |why| Err(Failure::new(ErrorCode::Draining, format!("subscribe: {why}"))))
+        if !self.caught_up || !self.taken.is_empty() {
+            return Ok(());
+        }
+        // A new room that matches a wildcard may appear in any shard.
+        let needs = |group| self.filter.as_subject().is_none() || self.rooms.values().any(|room| room.shard == group);
+        self.service.shards().check_current("subscribe", needs)
     }
 
     /// Processes one item or reads one piece of history, in turn; waits when there is neither.

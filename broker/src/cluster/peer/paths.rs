@@ -1,0 +1,100 @@
+//! Measures the path to each peer from the statistics of the connections that this node has opened.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use quinn::{Connection, ConnectionStats};
+use unibus_proto::id::NodeId;
+use unibus_raft_store::env::PathStats;
+
+use super::stream::is_legacy;
+
+/// Interval at which the connections are sampled.
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Samples whose minimum is the round trip. A link that suddenly jams must time out before its limits grow.
+const ROUND_TRIP_SAMPLES: usize = 4;
+/// The weight that packets keep per sample. About two minutes count, in which an idle link carries 1,000 packets.
+const LOSS_DECAY: f64 = 0.99;
+/// Number of packets by which losses are divided at least, so that the first lost one is not an alarming share.
+const LOSS_PACKETS_MIN: f64 = 200.0;
+
+/// The paths to the peers.
+#[derive(Default)]
+pub(super) struct Paths(RwLock<BTreeMap<NodeId, Path>>);
+
+#[derive(Default)]
+struct Path {
+    /// The open connections, each with its last sample.
+    connections: Vec<(Connection, ConnectionStats)>,
+    round_trips: VecDeque<Duration>,
+    sent_packets: f64,
+    lost_packets: f64,
+    send_rate: u64,
+    is_legacy: bool,
+}
+
+impl Paths {
+    /// Begins to measure a connection whose handshake has just ended.
+    pub fn add(&self, peer: NodeId, connection: &Connection) {
+        let mut paths = self.0.write();
+        let path = paths.entry(peer).or_default();
+        path.note_round_trip(connection.rtt());
+        path.is_legacy = is_legacy(connection);
+        path.connections.push((connection.clone(), connection.stats()));
+    }
+
+    /// Records the round trip of a handshake that is not confirmed yet.
+    pub fn note_handshake(&self, peer: NodeId, round_trip: Duration) {
+        self.0.write().entry(peer).or_default().note_round_trip(round_trip);
+    }
+
+    /// Samples all connections; call it once per [`SAMPLE_INTERVAL`].
+    pub fn sample(&self) {
+        self.0.write().values_mut().for_each(Path::sample);
+    }
+
+    /// Forgets the nodes that are no longer peers.
+    pub fn retain(&self, is_peer: impl Fn(NodeId) -> bool) {
+        self.0.write().retain(|node, _| is_peer(*node));
+    }
+
+    /// The latest measurements, which outlast the connections.
+    pub fn stats(&self, peer: NodeId) -> Option<PathStats> {
+        let paths = self.0.read();
+        let path = paths.get(&peer)?;
+        let loss = (path.lost_packets / path.sent_packets.max(LOSS_PACKETS_MIN)).min(1.0);
+        Some(PathStats::new(*path.round_trips.iter().min()?, loss, path.send_rate))
+    }
+
+    /// True if the newest connection speaks only "unibus-peer/1".
+    pub fn is_legacy(&self, peer: NodeId) -> bool {
+        self.0.read().get(&peer).is_some_and(|path| path.is_legacy)
+    }
+}
+
+impl Path {
+    fn sample(&mut self) {
+        self.connections.retain(|(connection, _)| connection.close_reason().is_none());
+        self.sent_packets *= LOSS_DECAY;
+        self.lost_packets *= LOSS_DECAY;
+        self.send_rate = 0;
+        for (connection, last) in &mut self.connections {
+            let before = std::mem::replace(last, connection.stats());
+            self.sent_packets += last.path.sent_packets.saturating_sub(before.path.sent_packets) as f64;
+            self.lost_packets += last.path.lost_packets.saturating_sub(before.path.lost_packets) as f64;
+            self.send_rate += last.udp_tx.bytes.saturating_sub(before.udp_tx.bytes) / SAMPLE_INTERVAL.as_secs();
+        }
+        // The connection for snapshots is mostly idle, and slow to notice that the path has become longer.
+        if let Some(round_trip) = self.connections.iter().map(|(_, last)| last.path.rtt).max() {
+            self.note_round_trip(round_trip);
+        }
+    }
+
+    fn note_round_trip(&mut self, round_trip: Duration) {
+        if self.round_trips.len() == ROUND_TRIP_SAMPLES {
+            self.round_trips.pop_front();
+        }
+        self.round_trips.push_back(round_trip);
+    }
+}

@@ -1,0 +1,127 @@
+//! Judges this node's place in the network, so that leaderships settle where a majority is nearest and every node is
+//! reachable. Each node judges only itself and tells the others, so all of them rank the nodes alike.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use unibus_proto::id::NodeId;
+use unibus_proto::v1::{LinkStatus, NodeStatus, Placement};
+use unibus_raft_store::env::{Env, Instant, InstantOf, now};
+
+use super::Shards;
+
+/// Time for which a new judgement must hold. Nodes notice the start or death of a peer up to 3 s apart.
+const STEADY: Duration = Duration::from_secs(4);
+/// A node becomes far when its majority is half as far again as the best node's, plus this many microseconds. Below
+/// that, spreading the load is worth more. It is near again at half that difference.
+const FAR_MARGIN_US: u64 = 20_000;
+
+/// The links that each reachable node reports.
+type Reports = BTreeMap<NodeId, Vec<LinkStatus>>;
+
+/// This node's placement, and the last time at which the measurements agreed with it.
+pub(super) struct OwnPlacement<E: Env>(Mutex<(Placement, InstantOf<E>)>);
+
+impl<E: Env> OwnPlacement<E> {
+    pub fn new() -> Self {
+        Self(Mutex::new((Placement::Near, now::<E>())))
+    }
+}
+
+impl<E: Env> Shards<E> {
+    /// This node's place in the network.
+    pub fn placement(&self) -> Placement {
+        self.inner.placement.0.lock().0
+    }
+
+    /// Compares this node's links with those of the others.
+    pub(super) fn review_placement(&self) {
+        let mut reports = self.peers().reports(|status| status.links.clone());
+        reports.insert(self.node(), self.peers().links());
+        let (placement, confirmed) = &mut *self.inner.placement.0.lock();
+        let found = judge(self.node(), *placement, &reports);
+        if found != *placement {
+            if confirmed.elapsed() < STEADY {
+                return;
+            }
+            tracing::info!(placement = ?found, "this node's place in the network has changed");
+        }
+        *placement = found;
+        *confirmed = now::<E>();
+    }
+
+    /// Moves badly placed nodes to the end of a ranking.
+    pub(super) fn prefer_well_placed(&self, ranking: &mut [NodeId]) {
+        let mut placements = self.peers().reports(NodeStatus::placement);
+        placements.insert(self.node(), self.placement());
+        // An earlier version would hand the groups back.
+        if placements.values().all(|placement| *placement != Placement::Unspecified) {
+            ranking.sort_by_key(|node| placements.get(node).copied().unwrap_or(Placement::Near));
+        }
+    }
+}
+
+fn judge(node: NodeId, current: Placement, reports: &Reports) -> Placement {
+    let reached = |links: &Vec<LinkStatus>| links.iter().filter(|link| link.silent_seconds == 0).count();
+    if reports.get(&node).map(reached) < reports.values().map(reached).max() {
+        return Placement::PartlyCutOff;
+    }
+
+    let best = reports.keys().filter_map(|node| majority_distance(*node, reports)).min();
+    let Some((own, best)) = majority_distance(node, reports).zip(best) else { return Placement::Near };
+    let margin = best / 2 + FAR_MARGIN_US;
+    let margin = if current == Placement::Far { margin / 2 } else { margin };
+    if own - best > margin { Placement::Far } else { Placement::Near }
+}
+
+/// The round trip in which a node reaches a majority, in microseconds. Silent nodes count with their last distance,
+/// so that a failure moves no further leaderships.
+fn majority_distance(node: NodeId, reports: &Reports) -> Option<u64> {
+    let distance = |link: &LinkStatus| {
+        let back = reports.get(&NodeId(link.node_id)).into_iter().flatten().filter(|back| back.node_id == node.0);
+        back.chain([link]).map(|link| link.round_trip_us).filter(|measured| *measured > 0).min()
+    };
+    let links = reports.get(&node)?;
+    let mut distances: Vec<u64> = links.iter().filter_map(distance).collect();
+    distances.sort_unstable();
+    distances.get(links.len().saturating_sub(1) / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use Placement::{Far, Near, PartlyCutOff};
+
+    use super::*;
+
+    /// Judges three nodes by the milliseconds between 1 and 2, 1 and 3, and 2 and 3; 0 is a cut.
+    fn judged(current: Placement, millis: [u64; 3]) -> [Placement; 3] {
+        let link = |from: u64, to: u64| {
+            let millis = millis[(from + to - 3) as usize];
+            LinkStatus {
+                node_id: to,
+                silent_seconds: u64::from(millis == 0),
+                round_trip_us: millis * 1_000,
+                loss_per_thousand: 0,
+            }
+        };
+        let report = |from| (NodeId(from), (1..=3).filter(|to| *to != from).map(|to| link(from, to)).collect());
+        let reports = (1..=3).map(report).collect();
+        [1, 2, 3].map(|node| judge(NodeId(node), current, &reports))
+    }
+
+    #[test]
+    fn only_a_clearly_worse_place_counts() {
+        assert_eq!(judged(Near, [20, 200, 200]), [Near, Near, Far]);
+        assert_eq!(judged(Near, [200, 280, 300]), [Near; 3]);
+        assert_eq!(judged(Near, [1, 15, 15]), [Near; 3]);
+        assert_eq!(judged(Near, [20, 0, 20]), [PartlyCutOff, Near, PartlyCutOff]);
+    }
+
+    #[test]
+    fn a_distance_at_the_threshold_changes_nothing() {
+        assert_eq!(judged(Near, [20, 49, 49])[2], Near);
+        assert_eq!(judged(Far, [20, 49, 49])[2], Far);
+        assert_eq!(judged(Far, [20, 30, 30])[2], Near);
+    }
+}

@@ -1,0 +1,46 @@
+//! Counts the bytes of the last few seconds.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::env::Instant;
+
+/// Time span whose bytes are counted together.
+const GRAIN: Duration = Duration::from_millis(50);
+/// Time after which bytes are forgotten.
+const MEMORY: Duration = Duration::from_secs(10);
+
+/// Bytes by the start of their time span, oldest first; `I` is a point in time.
+pub struct Meter<I>(VecDeque<(I, u64)>);
+
+impl<I> Default for Meter<I> {
+    fn default() -> Self {
+        Self(VecDeque::new())
+    }
+}
+
+impl<I: Instant> Meter<I> {
+    /// Counts `bytes` at the current time.
+    pub fn add(&mut self, bytes: u64) {
+        if let Some((_, sum)) = self.0.back_mut().filter(|(since, _)| since.elapsed() < GRAIN) {
+            *sum += bytes;
+            return;
+        }
+        self.0.push_back((I::now(), bytes));
+        while self.0.front().is_some_and(|(since, _)| since.elapsed() > MEMORY) {
+            self.0.pop_front();
+        }
+    }
+
+    /// The bytes of the last `time`, which may be up to 10 s.
+    pub fn within(&self, time: Duration) -> u64 {
+        let now = I::now();
+        let recent = self.0.iter().rev().take_while(|(since, _)| now.saturating_duration_since(*since) <= time);
+        recent.map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Bytes per second during the last `time`.
+    pub fn rate(&self, time: Duration) -> u64 {
+        (self.within(time) as f64 / time.as_secs_f64()) as u64
+    }
+}
