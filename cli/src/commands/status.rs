@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_client::Client;
 use unibus_proto::id::GroupId;
-use unibus_proto::v1::{GetStatusResponse, NodeStatus};
+use unibus_proto::v1::{GetStatusResponse, LinkStatus, NodeStatus};
 
 use super::room::hex;
 use crate::args::{Global, StatusArgs};
@@ -113,6 +113,9 @@ fn print(status: &GetStatusResponse, args: &StatusArgs, out: Output) -> Result<(
     for problem in &status.problems {
         out.talk(format!("problem: {problem}"));
     }
+    for row in link_rows(status) {
+        out.talk(format!("link {}: round trip {}, loss {}", row[0], row[1], row[2]));
+    }
     let rows = if args.groups { group_rows(status) } else { node_rows(status) };
     out.table(&[], &rows)
 }
@@ -128,6 +131,7 @@ const NODE_HEAD: [Column<'_>; 9] = [
     ("up", 5),
     ("address", 7),
 ];
+const LINK_HEAD: [Column<'_>; 3] = [("link", 0), ("round trip", 0), ("loss", 0)];
 const GROUP_HEAD: [Column<'_>; 8] = [
     ("group", 0),
     ("leader", 0),
@@ -147,6 +151,10 @@ fn screen(status: &GetStatusResponse, groups: bool, width: Option<u16>) -> Strin
     }
     let nodes = render(&NODE_HEAD, &node_rows(status), width);
     text.push_str(&format!("\n\n{}", nodes.text));
+    let links = link_rows(status);
+    if !links.is_empty() {
+        text.push_str(&format!("\n\n{}", render(&LINK_HEAD, &links, width).text));
+    }
     let groups = groups.then(|| render(&GROUP_HEAD, &group_rows(status), width));
     if let Some(groups) = &groups {
         text.push_str(&format!("\n\n{}", groups.text));
@@ -290,6 +298,30 @@ fn node_row(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Vec<String> {
     ]
 }
 
+/// One row per pair of nodes, from the measurements at both ends: the shorter round trip and the higher loss.
+fn link_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
+    let mut pairs: BTreeMap<_, Vec<&LinkStatus>> = BTreeMap::new();
+    for node in reachable(status) {
+        for link in &node.links {
+            let Some(other) = status.nodes.iter().find(|other| other.node_id == link.node_id) else { continue };
+            let mut names = [node.name.as_str(), other.name.as_str()];
+            names.sort_unstable();
+            pairs.entry(names.join(" - ")).or_default().push(link);
+        }
+    }
+
+    let row = |(pair, ends): (String, Vec<&LinkStatus>)| {
+        if ends.iter().any(|end| end.silent_seconds > 0) {
+            return vec![pair, "-".into(), "100%".into()];
+        }
+        let round_trip = ends.iter().map(|end| end.round_trip_us).filter(|measured| *measured > 0).min();
+        let round_trip = round_trip.map_or_else(|| "-".into(), |micros| human(Duration::from_micros(micros)));
+        let loss = ends.iter().map(|end| end.loss_per_thousand).max().unwrap_or(0);
+        vec![pair, round_trip, format!("{:.1}%", f64::from(loss) / 10.0)]
+    };
+    pairs.into_iter().map(row).collect()
+}
+
 fn leads(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> usize {
     groups.values().filter(|group| group.leader == Some(node.node_id)).count()
 }
@@ -363,6 +395,12 @@ fn describe_node(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
         "leads": leads(node, groups),
         "lag_entries": lag(node, groups),
         "round_trip_us": node.round_trip_us,
+        "links": node.links.iter().map(|link| json!({
+            "node_id": link.node_id,
+            "silent_seconds": link.silent_seconds,
+            "round_trip_us": link.round_trip_us,
+            "loss_per_thousand": link.loss_per_thousand,
+        })).collect::<Vec<_>>(),
         "version": node.version,
         "uptime_ms": node.uptime_ms,
         "clock_offset_ms": node.clock_offset_ms,
