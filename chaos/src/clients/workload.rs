@@ -195,7 +195,12 @@ pub async fn publish_one(load: &Load, client: &Client<SimPlatform>, room: RoomId
             return Outcome::Refused;
         }
     };
-    let number = load.recorder.begin(room, publisher.producer_id(), body.as_bytes());
+    send(load, &publisher, room, body.into()).await
+}
+
+/// Publishes one message, waits for the answer, and records both.
+pub(crate) async fn send(load: &Load, publisher: &Publisher, room: RoomId, body: Bytes) -> Outcome {
+    let number = load.recorder.begin(room, publisher.producer_id(), &body);
     let outcome = outcome(publisher.send(body).await);
     load.recorder.end(number, outcome);
     outcome

@@ -75,6 +75,8 @@ pub enum Mutant {
     KeysSurviveRestore,
     /// A restarted leader leads on without an election (needs no special build; caught in the scenario leader-restore).
     EnableLeaderRestore,
+    /// An answer to a heartbeat counts only if it comes before the next heartbeat is due.
+    LateHeartbeatsLost,
 }
 
 impl Mutant {

@@ -17,6 +17,7 @@ pub mod registers;
 pub mod removals;
 pub mod replicas_agree;
 pub mod restored;
+pub(crate) mod steady;
 pub mod total_order;
 
 use std::fmt;

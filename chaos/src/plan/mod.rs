@@ -3,6 +3,7 @@
 mod backups;
 mod clocks;
 pub mod file;
+mod geography;
 mod old_copies;
 mod resumed;
 pub mod script;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use unibus_proto::id::NodeId;
 use unibus_raft_store::space::SpaceMarks;
 
+use crate::sim::geography::Route;
 use crate::sim::hub::LinkTiming;
 use crate::sim::random::Random;
 
@@ -143,6 +145,11 @@ pub enum Fault {
         /// The node that sends it.
         through: Target,
     },
+    /// The nodes are far apart from now on, also after healing. At time 0, they already form the cluster that way.
+    Distance {
+        /// The routes between them.
+        routes: Vec<Route>,
+    },
 }
 
 /// A fault and its time.
@@ -246,6 +253,7 @@ impl Plan {
         plan.faults.extend(clocks::faults(&mut Random::stream(seed, "plan.clocks", 0), &plan));
         plan.faults.extend(old_copies::faults(&mut Random::stream(seed, "plan.old-copies", 0), &plan));
         plan.faults.extend(backups::faults(&mut Random::stream(seed, "plan.backups", 0), &plan));
+        plan.faults.extend(geography::faults(&mut Random::stream(seed, "plan.geography", 0), &plan));
         plan.faults.sort_by_key(|timed| timed.at_ms);
         plan
     }
@@ -395,6 +403,8 @@ mod tests {
         assert!(has(|fault| matches!(fault, Fault::Pause { .. })) >= 10);
         assert!(has(|fault| matches!(fault, Fault::Deaf { .. })) >= 2);
         assert!(has(|fault| matches!(fault, Fault::Backup { .. })) >= 10);
-        assert!(plans.iter().filter(|plan| plan.faults.is_empty()).count() >= 5);
+        assert!(has(|fault| matches!(fault, Fault::Distance { .. })) >= 20);
+        let is_distance = |timed: &Timed| matches!(timed.fault, Fault::Distance { .. });
+        assert!(plans.iter().filter(|plan| plan.faults.iter().all(is_distance)).count() >= 5);
     }
 }

@@ -137,6 +137,7 @@ impl Run {
                 let Some(id) = cluster.resolve(through) else { return false };
                 return self.back_up(id).await;
             }
+            Fault::Distance { routes } => cluster.hub().geography().lay(&routes),
             Fault::SetBack { targets, age_ms } => return self.set_back(&targets, Duration::from_millis(age_ms)).await,
         }
         true
@@ -200,7 +201,7 @@ impl Run {
 }
 
 /// All kinds of faults, by the names under which runs count them.
-pub const KINDS: [&str; 15] = [
+pub const KINDS: [&str; 16] = [
     "kill",
     "pause",
     "power-cut",
@@ -216,6 +217,7 @@ pub const KINDS: [&str; 15] = [
     "deaf",
     "set-back",
     "backup",
+    "distance",
 ];
 
 fn kind(fault: &Fault) -> &'static str {
@@ -235,5 +237,6 @@ fn kind(fault: &Fault) -> &'static str {
         Fault::Clock { .. } => "clock",
         Fault::SetBack { .. } => "set-back",
         Fault::Backup { .. } => "backup",
+        Fault::Distance { .. } => "distance",
     }
 }

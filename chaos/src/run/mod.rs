@@ -1,11 +1,14 @@
 //! A simulated run: form a cluster, apply load and faults, heal it, let it settle, cut the power, check the promises.
 
 pub mod cluster;
+#[cfg(test)]
+mod distance_tests;
 pub mod files;
 pub mod inflict;
 mod old_copies;
 mod restored;
 mod settle;
+mod steady;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -244,6 +247,8 @@ impl Run {
             }
         }
         self.handle.note("all answered");
+        self.converge().await?;
+        self.check_steady(rooms[0]).await?;
         self.converge().await?;
         self.handle.note("converged");
         self.drain(&readers, rooms).await?;

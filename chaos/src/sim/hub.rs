@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use unibus_proto::id::NodeId;
 
 use super::executor::Domain;
+use super::geography::Geography;
 use super::net::NodeStream;
 use super::pipe::Breakable;
 use super::random::Random;
@@ -81,6 +82,7 @@ struct State {
 /// The network.
 pub struct Hub {
     state: Mutex<State>,
+    geography: Mutex<Geography>,
 }
 
 impl Hub {
@@ -96,11 +98,16 @@ impl Hub {
             pipes: Vec::new(),
             registered: 0,
         };
-        Arc::new(Self { state: Mutex::new(state) })
+        Arc::new(Self { state: Mutex::new(state), geography: Mutex::new(Geography::new(seed)) })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// The routes between the nodes.
+    pub(crate) fn geography(&self) -> MutexGuard<'_, Geography> {
+        self.geography.lock()
     }
 
     /// Changes the delays and losses of all links.

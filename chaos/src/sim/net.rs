@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use openraft_rt::AsyncRuntime;
 use unibus_proto::id::NodeId;
-use unibus_raft_store::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError};
+use unibus_raft_store::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError, PathStats, Received};
 
 use super::hub::{Endpoint, Hub};
 use super::pipe::{PipeRx, PipeTx, pipe};
@@ -16,6 +16,8 @@ use super::runtime::SimRuntime;
 
 /// Time that a connection attempt through a cut takes to fail.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size of the pieces in which a frame crosses a route. Real packets are smaller, and would slow the simulation.
+const PACKET_BYTES: usize = 4 << 10;
 
 /// Both directions of a stream between nodes.
 pub(crate) type NodeStream = (SimTx, SimRx);
@@ -53,13 +55,24 @@ impl Net for SimNet {
     type Tx = SimTx;
     type Rx = SimRx;
 
-    async fn connect(&self, peer: NodeId, _lane: Lane) -> Result<Duplex<Self>, NetError> {
+    async fn connect(&self, peer: NodeId, lane: Lane) -> Result<Duplex<Self>, NetError> {
         let (here, there) = (Endpoint::node(self.node), Endpoint::node(peer));
+        let lives = (self.hub.life(here), self.hub.life(there));
+        let handshake = self.hub.geography().handshake((self.node, peer), lives);
+        if let Some(handshake) = handshake {
+            SimRuntime::sleep(handshake).await;
+        }
         connect(&self.hub, here, there).await.map_err(NetError::Unreachable)?;
         let (out, their_in) = pipe(&self.hub, here, there);
         let (their_out, back) = pipe(&self.hub, there, here);
-        self.hub.offer(there, self.node, (SimTx(their_out), SimRx(their_in)));
-        Ok((SimTx(out), SimRx(back)))
+        let tx = |pipe, pair| SimTx { pipe, hub: self.hub.clone(), pair, lane };
+        let rx = |pipe| SimRx { pipe, incomplete: BytesMut::new() };
+        self.hub.offer(there, self.node, (tx(their_out, (peer, self.node)), rx(their_in)));
+        Ok((tx(out, (self.node, peer)), rx(back)))
+    }
+
+    fn path(&self, peer: NodeId) -> Option<PathStats> {
+        self.hub.geography().stats((self.node, peer))
     }
 
     async fn accept(&self) -> Result<(NodeId, Duplex<Self>), NetError> {
@@ -72,28 +85,71 @@ impl Net for SimNet {
     }
 }
 
+/// A piece of a frame.
+struct Packet {
+    bytes: Bytes,
+    is_last: bool,
+}
+
 /// The sending half of a stream.
-pub struct SimTx(PipeTx<Bytes>);
+pub struct SimTx {
+    pipe: PipeTx<Packet>,
+    hub: Arc<Hub>,
+    /// Sender and receiver.
+    pair: (NodeId, NodeId),
+    lane: Lane,
+}
 
 impl FrameTx for SimTx {
     async fn send(&mut self, parts: Vec<Bytes>) -> Result<(), NetError> {
         let mut frame = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| frame.extend_from_slice(part));
-        self.0.send(frame.len(), frame.freeze()).await.map_err(NetError::Closed)
+        loop {
+            let backlog = self.hub.geography().backlog(self.pair);
+            // Urgent data passes what waits at the sender, but not the queue in the network.
+            if let Some(backlog) = backlog.filter(|backlog| !backlog.is_zero() && self.lane != Lane::Control) {
+                SimRuntime::sleep(backlog).await;
+            }
+            let size = if backlog.is_some() { frame.len().min(PACKET_BYTES) } else { frame.len() };
+            let packet = Packet { bytes: frame.split_to(size).freeze(), is_last: frame.is_empty() };
+            let travel = self.hub.geography().transmit(self.pair, size);
+            self.pipe.send_after(travel, size, packet).await.map_err(NetError::Closed)?;
+            if frame.is_empty() {
+                return Ok(());
+            }
+        }
     }
 
     async fn finish(&mut self) -> Result<(), NetError> {
-        self.0.finish();
+        self.pipe.finish();
         Ok(())
     }
 }
 
 /// The receiving half of a stream.
-pub struct SimRx(PipeRx<Bytes>);
+pub struct SimRx {
+    pipe: PipeRx<Packet>,
+    incomplete: BytesMut,
+}
 
 impl FrameRx for SimRx {
     async fn recv(&mut self) -> Result<Option<Bytes>, NetError> {
-        self.0.recv().await.transpose().map_err(NetError::Closed)
+        loop {
+            if let Received::Frame(frame) = self.recv_or_progress().await? {
+                return Ok(frame);
+            }
+        }
+    }
+
+    async fn recv_or_progress(&mut self) -> Result<Received, NetError> {
+        let Some(packet) = self.pipe.recv().await.transpose().map_err(NetError::Closed)? else {
+            return Ok(Received::Frame(None));
+        };
+        self.incomplete.extend_from_slice(&packet.bytes);
+        Ok(match packet.is_last {
+            true => Received::Frame(Some(self.incomplete.split().freeze())),
+            false => Received::Progress(packet.bytes.len()),
+        })
     }
 }
 
@@ -104,6 +160,7 @@ mod tests {
     use openraft_rt::Instant as _;
 
     use super::*;
+    use crate::sim::geography::Route;
     use crate::sim::hub::LinkTiming;
     use crate::sim::timer::SimInstant;
 
@@ -151,6 +208,26 @@ mod tests {
             }
             assert!(SimInstant::now() - began >= Duration::from_micros(50));
             assert_eq!(pair.rx.recv().await, Ok(None));
+        });
+    }
+
+    #[test]
+    fn a_route_adds_its_distance_and_the_time_that_its_bandwidth_needs() {
+        in_sim(async {
+            let mut pair = pair().await;
+            let route = Route {
+                between: (1, 2),
+                round_trip_ms: 200,
+                bytes_per_second: 100_000,
+                queue_ms: 50,
+                loss_per_million: 0,
+            };
+            pair.hub.geography().lay(&[route]);
+            let began = SimInstant::now();
+            pair.tx.send(vec![vec![7; 300_000].into()]).await.unwrap();
+            assert_eq!(pair.rx.recv_or_progress().await, Ok(Received::Progress(PACKET_BYTES)));
+            assert_eq!(pair.rx.recv().await.unwrap().unwrap(), vec![7; 300_000]);
+            assert_eq!(began.elapsed().as_millis(), 3_100);
         });
     }
 

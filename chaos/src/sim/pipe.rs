@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use openraft_rt::Instant;
 use parking_lot::{Mutex, MutexGuard};
@@ -106,11 +107,22 @@ pub(crate) struct PipeTx<T: Send> {
 impl<T: Send> PipeTx<T> {
     /// Sends an item of `size` bytes; waits while the window is full.
     pub async fn send(&mut self, size: usize, item: T) -> Result<(), String> {
-        let mut item = Some(item);
-        poll_fn(|context| self.poll_send(size, &mut item, context)).await
+        self.send_after(Duration::ZERO, size, item).await
     }
 
-    fn poll_send(&mut self, size: usize, item: &mut Option<T>, context: &mut Context<'_>) -> Poll<Result<(), String>> {
+    /// Like [`send`](Self::send), for an item that takes `travel` on top of the link's delay.
+    pub async fn send_after(&mut self, travel: Duration, size: usize, item: T) -> Result<(), String> {
+        let mut item = Some(item);
+        poll_fn(|context| self.poll_send(travel, size, &mut item, context)).await
+    }
+
+    fn poll_send(
+        &mut self,
+        travel: Duration,
+        size: usize,
+        item: &mut Option<T>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), String>> {
         {
             let mut state = self.pipe.lock();
             if let Some(why) = &state.broken {
@@ -122,7 +134,7 @@ impl<T: Send> PipeTx<T> {
             }
         }
         let End { hub, from, to, .. } = &self.end;
-        let Some(delay) = hub.draw_delay(*from, *to, size) else {
+        let Some(delay) = hub.draw_delay(*from, *to, size).map(|delay| delay + travel) else {
             // The stream, or the whole connection, is lost together with the frame.
             let why = self.pipe.lock().broken.clone().unwrap_or_else(|| "stream lost".into());
             self.pipe.break_off(&why);

@@ -12,7 +12,7 @@ use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::wal::WalConfig;
 
-use crate::plan::Plan;
+use crate::plan::{Fault, Plan, Timed};
 use crate::sim::clock::SimClock;
 use crate::sim::disk::{DiskTiming, SimDisk};
 use crate::sim::env::{SimEnv, SimRng};
@@ -115,6 +115,11 @@ impl Cluster {
         let state = State { slots: keys.into_iter().map(slot).collect(), exits: Vec::new() };
         let hub = Hub::new(plan.seed);
         hub.set_timing(plan.link);
+        for timed in &plan.faults {
+            if let Timed { at_ms: 0, fault: Fault::Distance { routes } } = timed {
+                hub.geography().lay(routes);
+            }
+        }
         let inner = Inner {
             handle: Handle::current(),
             hub,
