@@ -12,8 +12,9 @@ use unibus_proto::v1::create_backup_response::Part;
 use unibus_proto::v1::{BackupRecord, CreateBackupRequest, CreateBackupResponse};
 
 use crate::core::{CallFuture, Rpc};
+use crate::link::{Watch, until};
 use crate::nodes::Target;
-use crate::platform::{Platform, timeout};
+use crate::platform::Platform;
 use crate::{Client, Error};
 
 /// Time limit for the snapshot of a group, which a node writes before it answers.
@@ -28,6 +29,7 @@ pub struct Backup<P: Platform> {
     requests: mpsc::UnboundedSender<CreateBackupRequest>,
     bytes_per_second: u64,
     answers: Streaming<CreateBackupResponse>,
+    watch: Watch,
 }
 
 impl<P: Platform> Client<P> {
@@ -40,13 +42,14 @@ impl<P: Platform> Client<P> {
             let answer: CallFuture<_> = Box::pin(async move {
                 let mut client = BackupServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
                 let answers = client.create_backup(request).await?;
-                Ok(answers.map(|answers| (requests, answers)))
+                Ok(answers.map(|answers| (requests, answers, rpc.watch)))
             });
             answer
         };
-        let (requests, answers) = self.core.wait(&self.core.target(Target::Any), attempt).await?;
+        let (requests, answers, watch) = self.core.wait(&self.core.target(Target::Any), attempt).await?;
         let platform = self.core.platform.clone();
-        let mut backup = Backup { platform, record: BackupRecord::default(), requests, bytes_per_second: 0, answers };
+        let mut backup =
+            Backup { platform, record: BackupRecord::default(), requests, bytes_per_second: 0, answers, watch };
         backup.read_record().await?;
         Ok(backup)
     }
@@ -94,7 +97,8 @@ impl<P: Platform> Backup<P> {
     }
 
     async fn part(&mut self, patience: Duration) -> Result<Part, Error> {
-        let answer = timeout(&self.platform, patience, self.answers.message()).await;
+        let begun = self.platform.now();
+        let answer = until(&self.platform, || self.watch.no_data_at(begun, patience), self.answers.message()).await;
         let answer = answer.ok_or_else(|| Error::lost(format_args!("the node has sent nothing for {patience:?}")))?;
         match answer.map_err(|status| Error::from_status(&status))? {
             Some(CreateBackupResponse { part: Some(part) }) => Ok(part),

@@ -1,27 +1,27 @@
 //! Blobs: files of any size in a room. Each is sealed part by part with a key of its own, which only readers of the
 //! message that names the blob get.
 
+mod download;
+
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use chacha20poly1305::aead::{Aead, KeyInit};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use prost::Message as _;
 use ring::digest;
-use unibus_proto::v1::{Blob, Delivery, Header, PartRun, delivery};
+use unibus_proto::v1::{Blob, Header, PartRun};
 
 use crate::platform::{Platform, random};
 use crate::publish::Receipt;
 use crate::rooms::RoomKey;
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
+use download::Download;
 
 /// Bytes of a part before it is sealed; the last one may be shorter.
 const PART_BYTES: usize = 256 << 10;
-/// Parts requested at once; they fit into one answer.
-const PARTS_TOGETHER: u32 = 7;
-/// Pause before a node that lags is asked again.
-const BEHIND: Duration = Duration::from_millis(20);
+/// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
+const UNSETTLED_MAX: usize = 32;
 /// The header that marks messages that name a blob.
 const TYPE: (&str, &str) = ("unibus-type", "blob");
 
@@ -102,12 +102,10 @@ impl<P: Platform> Client<P> {
         if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(PART_BYTES as u64).max(1) {
             return Err(altered("its size does not fit its parts"));
         }
-        let runs = blob.parts.iter().copied().collect();
+        let download = Download::new(self.clone(), room.into(), blob.parts);
         Ok(BlobReader {
-            client: self.clone(),
-            room: room.into(),
+            download,
             cipher: Parts::new(key, prefix),
-            runs,
             left: parts,
             fetched: VecDeque::new(),
             hash: blob.hash,
@@ -130,7 +128,7 @@ impl BlobWriter {
     async fn store(&mut self, part: &[u8], is_last: bool) -> Result<(), Error> {
         let sealed = self.cipher.seal(part, is_last)?;
         self.waiting.push_back(self.publisher.enqueue_part(sealed).await?);
-        while self.waiting.len() > PARTS_TOGETHER as usize * 4 {
+        while self.waiting.len() > UNSETTLED_MAX {
             self.settle().await?;
         }
         Ok(())
@@ -177,11 +175,8 @@ impl Received {
 
 /// Reads a blob.
 pub struct BlobReader<P: Platform> {
-    client: Client<P>,
-    room: RoomKey,
+    download: Download<P>,
     cipher: Parts,
-    /// Runs of parts that were not requested yet.
-    runs: VecDeque<PartRun>,
     /// Parts that were not returned yet.
     left: u64,
     fetched: VecDeque<Bytes>,
@@ -201,64 +196,17 @@ impl<P: Platform> BlobReader<P> {
             };
         }
         if self.fetched.is_empty() {
-            self.fetch().await?;
+            self.fetched = self.download.next().await?.into();
         }
         let sealed = self.fetched.pop_front().ok_or_else(|| altered("a part is missing"))?;
         self.left -= 1;
         self.cipher.open(&sealed, self.left == 0).map(Some)
     }
-
-    async fn fetch(&mut self) -> Result<(), Error> {
-        let Some(run) = self.runs.front_mut() else { return Ok(()) };
-        let (platform, begun) = (&self.client.core.platform, self.client.core.platform.now());
-        let range = loop {
-            let count = run.count.min(PARTS_TOGETHER);
-            let range = self.client.fetch(self.room.clone(), run.first_sequence, count).await?;
-            // A node that lags behind the one that named the blob has none of its parts yet.
-            let is_behind = range.deliveries.is_empty() && range.head < run.first_sequence;
-            if !is_behind || platform.now() - begun > self.client.core.config.patience {
-                break range;
-            }
-            platform.sleep(BEHIND).await;
-        };
-        self.fetched.extend(take_parts(run, range.deliveries));
-        if run.count == 0 {
-            self.runs.pop_front();
-        }
-        Ok(())
-    }
-}
-
-/// The next parts of a run, as far as a node has sent them, and no others.
-fn take_parts(run: &mut PartRun, deliveries: Vec<Delivery>) -> Vec<Bytes> {
-    let mut parts = Vec::new();
-    for Delivery { sequence, entry, .. } in deliveries.into_iter().take(run.count as usize) {
-        let Some(delivery::Entry::Part(part)) = entry.filter(|_| sequence == run.first_sequence) else { break };
-        (run.first_sequence, run.count) = (run.first_sequence.saturating_add(1), run.count - 1);
-        parts.push(part.body);
-    }
-    parts
 }
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::v1::StoredMessage;
-
     use super::*;
-
-    #[test]
-    fn a_node_that_sends_more_or_other_parts_than_asked_for_is_not_followed() {
-        let part = |sequence| {
-            let content = StoredMessage { body: Bytes::from(format!("{sequence}")), ..StoredMessage::default() };
-            Delivery { sequence, time_ms: 1, entry: Some(delivery::Entry::Part(content)) }
-        };
-        let mut run = PartRun { first_sequence: 5, count: 2 };
-        assert_eq!(take_parts(&mut run, (5..9).map(part).collect()), ["5", "6"]);
-        assert_eq!(run, PartRun { first_sequence: 7, count: 0 });
-        let mut run = PartRun { first_sequence: u64::MAX, count: 3 };
-        assert_eq!(take_parts(&mut run, vec![part(u64::MAX), part(5)]), [u64::MAX.to_string()]);
-        assert!(take_parts(&mut run, vec![part(5)]).is_empty());
-    }
 
     #[test]
     fn parts_open_in_their_order_only_and_the_last_is_the_last() {

@@ -116,8 +116,10 @@ impl Unibus {
         set: impl FnOnce(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform>,
     ) -> Result<RoomPublisher, Error> {
         let subject = subject(room)?;
-        let seals = Seals::of(self.sealer()?, &subject).await?;
-        RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject))).await
+        let sealer = self.sealer()?;
+        let room = self.client.room_to_publish((&subject).into()).await?;
+        let seals = Seals::of_room(sealer, &subject, &room).await?;
+        RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject).in_room(room))).await
     }
 
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.

@@ -5,6 +5,9 @@ use std::time::Duration;
 use unibus_proto::id::ClusterId;
 
 /// The nodes of a cluster, and the time limits of calls.
+///
+/// The three timeouts limit silence, not duration: they restart whenever bytes arrive, and grow with the measured round
+/// trip. A node reports progress twice a second while it receives a request or works on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
     /// Addresses (host:port) of nodes' gRPC listeners. One that answers is enough: the client learns the others from
@@ -14,11 +17,13 @@ pub struct ClientConfig {
     pub cluster_id: Option<ClusterId>,
     /// Use only this node, by its name ("n2") or address; no failover.
     pub pin: Option<String>,
-    /// Time limit of a call with all its attempts; every call is safe to repeat.
+    /// Time limit of a call with all its attempts; every call is safe to repeat. An attempt that has lasted for
+    /// `answer_timeout` by then, and still makes progress, may finish.
     pub patience: Duration,
-    /// Time limit of one attempt. Nodes answer within 2 s, with or without a quorum.
+    /// Silence after which an attempt fails, also at an older node that reports no progress.
     pub attempt_timeout: Duration,
-    /// Time after which a publish without an answer is sent again through another node.
+    /// Silence after which a publish is sent again through another node. If the node reports progress, this holds for
+    /// all calls and subscriptions.
     pub answer_timeout: Duration,
     /// Time without any message, heartbeats included, after which a subscription moves to another node.
     pub silence_timeout: Duration,

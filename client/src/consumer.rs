@@ -1,7 +1,10 @@
 //! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
 //! one of them, and again, to any, until it is acknowledged.
 
+mod fetch;
+
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use unibus_proto::id::ConsumerName;
@@ -12,7 +15,7 @@ use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 use crate::core::{Core, unary};
 use crate::nodes::Target;
-use crate::platform::Platform;
+use crate::platform::{Platform, random};
 use crate::subscribe::{Received, Start, messages};
 use crate::{Client, Error, ErrorCode, RoomKey, TokioPlatform};
 
@@ -20,7 +23,6 @@ unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest
 unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
 unary!(read list_dead, ConsumerServiceClient, list_dead, v1::ListDeadRequest, v1::ListDeadResponse);
 unary!(remove_consumer, ConsumerServiceClient, remove_consumer, v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
-unary!(wait fetch, ConsumerServiceClient, fetch, v1::FetchRequest, v1::FetchResponse);
 unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
 
 /// A message that a consumer has delivered.
@@ -42,11 +44,18 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
     room: RoomKey,
     name: ConsumerName,
+    /// The ack wait that the last answer stated.
+    ack_wait_ms: Arc<AtomicU64>,
 }
 
 impl<P: Platform> Clone for Consumer<P> {
     fn clone(&self) -> Self {
-        Self { core: self.core.clone(), room: self.room.clone(), name: self.name.clone() }
+        Self {
+            core: self.core.clone(),
+            room: self.room.clone(),
+            name: self.name.clone(),
+            ack_wait_ms: self.ack_wait_ms.clone(),
+        }
     }
 }
 
@@ -217,27 +226,38 @@ impl<P: Platform> Client<P> {
 
     /// A consumer that was created before, to read with. Nothing is sent yet.
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
-        Consumer { core: self.core.clone(), room: room.into(), name }
+        let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
+        Consumer { core: self.core.clone(), room: room.into(), name, ack_wait_ms }
     }
 }
 
 impl<P: Platform> Consumer<P> {
     /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
+    ///
+    /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
+    /// that is lost never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let platform = &self.core.platform;
         let ends = platform.now() + wait;
+        let fetch_id = u64::from_le_bytes(random(platform));
         loop {
             let left = ends.saturating_sub(platform.now());
-            // An attempt that is given up may have been handed messages.
+            // An older node is silent while it waits.
             let wait = left.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
             let (room, name) = (Some(self.room.wire()), self.name.to_string());
-            let request = v1::FetchRequest { room, name, count_max, wait_ms: wait.as_millis() as u64 };
-            let answer = self.core.fetch(&self.core.target(Target::Any), request).await?;
+            let request =
+                v1::FetchRequest { room, name, count_max, wait_ms: wait.as_millis() as u64, fetch_id, bytes_max: 0 };
+            let answer = self.fetch_once(request).await?;
             let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
             // Work must not be done for a message of another room, which more users may write to.
             if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
                 let message = format!("consumer {}: the node hands out what is of room {}", self.name, other.subject);
                 return Err(Error::new(ErrorCode::Corrupt, message));
+            }
+            if answer.confirm {
+                // A confirmation without an answer may have counted, so the caller gets the messages in any case.
+                let arrived: Vec<_> = found.iter().map(|message| message.sequence).collect();
+                drop(self.in_progress(arrived).await);
             }
             if !found.is_empty() || left == wait {
                 let fetched = found.into_iter().zip(answer.deliveries);
@@ -302,7 +322,7 @@ impl<P: Platform> Consumer<P> {
 
     async fn report(&self, settlements: Vec<Settlement>, reasons: Vec<v1::FailureReason>) -> Result<(), Error> {
         let (room, name) = (Some(self.room.wire()), self.name.to_string());
-        let request = v1::AckRequest { room, name, settlements, reasons };
+        let request = v1::AckRequest { room, name, settlements, reasons, ..v1::AckRequest::default() };
         self.core.ack(&self.core.target(Target::Any), request).await.map(drop)
     }
 }

@@ -16,16 +16,17 @@ use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
 
 use crate::config::ClientConfig;
 use crate::event::Events;
-use crate::failover::Failover;
+use crate::failover::{Deadline, Failover};
 use crate::hedge::Attempted;
+use crate::link::{Link, Watch, until};
 use crate::nodes::{Node, NodeBook, Target};
 use crate::platform::{Channel, Platform, random, timeout};
 use crate::publish::Lanes;
 use crate::signin::{Authorization, Tokens};
 use crate::{ClientEvent, Error, ErrorCode, trace};
 
-/// Time after which a read is also sent to another node. Nodes answer reads within milliseconds, those that look for
-/// a leader within 2 s.
+/// Time without a byte of the answer after which a read is also sent to another node. A read takes a node one or two
+/// round trips to its peers, of at most 300 ms each.
 const READ_HEDGE: Duration = Duration::from_secs(1);
 
 /// Least time for an attempt, even if less is left of the call's time.
@@ -70,10 +71,15 @@ type Attempt<'a> = dyn Fn(Rpc) -> CallFuture<Untyped> + Send + Sync + 'a;
 /// One attempt's connection and token.
 pub(crate) struct Rpc {
     pub channel: Channel,
+    pub watch: Watch,
     pub authorization: Authorization,
 }
 
 impl Rpc {
+    pub fn new(watch: &Watch, authorization: Authorization) -> Self {
+        Self { channel: watch.channel(), watch: watch.clone(), authorization }
+    }
+
     /// A request that carries the token, and the trace of the caller.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -216,7 +222,7 @@ impl<P: Platform> Core<P> {
         kind: Kind,
         attempt: &Attempt<'_>,
     ) -> Result<Untyped, Error> {
-        let gives_up = self.platform.now() + patience;
+        let deadline = &Mutex::new(Deadline::new(self.platform.now() + patience));
         let mut failover = Failover::default();
         let mut lost = false;
         let mut target = target.clone();
@@ -226,8 +232,8 @@ impl<P: Platform> Core<P> {
             failover.arrive(self, &node.address);
             let begun = self.platform.now();
             let beside = kind == Kind::Read && !matches!(target, Target::Only(_));
-            let ask = |node| -> BoxFuture<'_, _> {
-                Box::pin(async move { self.attempt(&node, kind, gives_up, attempt).await })
+            let ask = |node, watch| -> BoxFuture<'_, _> {
+                Box::pin(async move { self.attempt(&node, watch, kind, deadline, attempt).await })
             };
             let (node, answer) = self.hedged(node, READ_HEDGE, beside, "the call", ask).await;
             let (generation, error) = match answer {
@@ -245,7 +251,7 @@ impl<P: Platform> Core<P> {
             let now = self.platform.now();
             // A node waits for a leader before it reports that there is none; the next answer would take as long.
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
-            if !error.is_transient() || now + pause + waits > gives_up {
+            if !error.is_transient() || now + pause + waits > deadline.lock().at() {
                 let error = error.or_said(said);
                 return Err(if lost { error.after_lost_attempt() } else { error });
             }
@@ -259,20 +265,37 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    async fn attempt(&self, node: &Node, kind: Kind, gives_up: Duration, attempt: &Attempt<'_>) -> Attempted<Untyped> {
+    async fn attempt(
+        &self,
+        node: &Node,
+        watch: Watch,
+        kind: Kind,
+        deadline: &Mutex<Deadline>,
+        attempt: &Attempt<'_>,
+    ) -> Attempted<Untyped> {
         let begun = self.platform.now();
-        let ends = gives_up.min(begun + self.config.attempt_timeout).max(begun + ATTEMPT_MIN);
-        let signed_in = timeout(&self.platform, ends - begun, self.authorization(node)).await;
+        let gives_up = deadline.lock().at().max(begun + ATTEMPT_MIN);
+        let signed_in = timeout(&self.platform, gives_up - begun, self.authorization(node)).await;
         let authorization =
             signed_in.unwrap_or_else(|| Err(silent(node, "the sign-in"))).map_err(|error| (0, error))?;
         let generation = authorization.generation;
+
         let seat = (kind == Kind::Wait).then(|| self.nodes().seat(&self.platform, node));
-        let channel = seat.as_ref().map_or(&node.channel, |seat| &seat.channel).clone();
-        let answer = attempt(Rpc { channel, authorization });
-        let left = ends.saturating_sub(self.platform.now()).max(ATTEMPT_MIN);
-        match timeout(&self.platform, left, answer).await {
+        let watch = seat.as_ref().map_or(watch, |seat| seat.link.watch());
+        watch.restart();
+        let sent_at = self.platform.now();
+        let gives_up = gives_up.max(sent_at + ATTEMPT_MIN);
+        let limit = self.silence_limit(&node.link);
+        let ends = || watch.silent_at(sent_at, limit).min(watch.postponed(gives_up, sent_at, limit));
+        let answer = until(&self.platform, ends, attempt(Rpc::new(&watch, authorization))).await;
+        deadline.lock().note_attempt(sent_at, &watch);
+
+        match answer {
             Some(answer) => answer.map(Response::into_inner).map_err(|status| (generation, status.into())),
             None => {
+                if self.platform.now() >= watch.silent_at(sent_at, limit) {
+                    self.note_silence(&node.address);
+                }
                 let waited = (self.platform.now() - begun).as_secs_f64();
                 let message = format_args!("node {} has not answered within {waited:.1} s", node.label);
                 Err((generation, Error::lost(message)))
@@ -280,8 +303,24 @@ impl<P: Platform> Core<P> {
         }
     }
 
+    /// The silence after which a call fails. Older nodes are silent while they work, and get more time.
+    pub fn silence_limit(&self, link: &Link) -> Duration {
+        let ClientConfig { attempt_timeout, answer_timeout, .. } = self.config;
+        if link.reports_progress() { attempt_timeout.min(answer_timeout) } else { attempt_timeout }
+    }
+
+    /// Avoids a node that has timed out, as each further attempt there would cost another timeout.
+    pub fn note_silence(&self, address: &str) {
+        let mut nodes = self.nodes();
+        nodes.avoid(address, self.platform.now());
+        nodes.drop_silent_links(address, self.config.answer_timeout);
+    }
+
     /// Avoids a node for a while after an error that other nodes may not have.
     pub fn note_failure(&self, address: &str, error: &Error) {
+        if error.code == ErrorCode::Draining {
+            self.nodes().avoid(address, self.platform.now());
+        }
         let busy = matches!(error.code, ErrorCode::RateLimited | ErrorCode::Overloaded | ErrorCode::DiskFull);
         if error.is_transient() && !busy && error.leader.is_none() {
             self.nodes().note_failure(address, self.platform.now());

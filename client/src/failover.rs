@@ -5,6 +5,7 @@ use std::time::Duration;
 use unibus_proto::code::ErrorCode;
 
 use crate::core::Core;
+use crate::link::Watch;
 use crate::platform::{Platform, random};
 use crate::{ClientEvent, Error};
 
@@ -14,6 +15,8 @@ const SIGN_INS_MAX: u32 = 2;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest pause. An election takes about half a second; waiting longer than that would waste the time after it.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time within which a node fails a request that makes no progress: 2 s and ten round trips of 300 ms.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
@@ -68,5 +71,32 @@ impl Failover {
     /// Starts again with the shortest pause, after a success.
     pub fn succeed(&mut self) {
         (self.failures, self.sign_ins) = (0, 0);
+    }
+}
+
+/// The time by which a call or a message must have its answer.
+#[derive(Debug)]
+pub(crate) struct Deadline {
+    at: Duration,
+    /// Duration of the longest attempt that made progress and failed.
+    credit: Duration,
+}
+
+impl Deadline {
+    pub fn new(at: Duration) -> Self {
+        Self { at, credit: Duration::ZERO }
+    }
+
+    pub fn at(&self) -> Duration {
+        self.at + self.credit
+    }
+
+    /// Leaves time for retries after a slow attempt, which began at `begun` and failed. Only the longest one is
+    /// credited, so that retries end.
+    pub fn note_attempt(&mut self, begun: Duration, watch: &Watch) {
+        let alive = watch.heard_at().unwrap_or_default().saturating_sub(begun);
+        if alive > REFUSAL_TIME_MAX {
+            self.credit = self.credit.max(alive);
+        }
     }
 }

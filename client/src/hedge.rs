@@ -1,5 +1,6 @@
-//! Hedged requests: while no node answers, another one is asked as well.
+//! Hedged requests: while no answer is arriving, another node is asked as well.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use crate::core::{Core, silent};
+use crate::link::{Watch, until};
 use crate::nodes::Node;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -17,8 +19,7 @@ pub(crate) type Attempted<T> = Result<T, (u64, Error)>;
 
 /// The nodes that were asked.
 struct Asked {
-    /// Each with the time at which it was asked.
-    nodes: Vec<(Node, Duration)>,
+    nodes: Vec<(Node, Watch)>,
     /// Nodes whose answers did not end the race, in the order of their answers.
     failed: Vec<(Node, (u64, Error))>,
 }
@@ -33,49 +34,52 @@ impl<P: Platform> Core<P> {
         hedge: Duration,
         beside: bool,
         step: &str,
-        ask: impl Fn(Node) -> BoxFuture<'a, Attempted<T>>,
+        ask: impl Fn(Node, Watch) -> BoxFuture<'a, Attempted<T>>,
     ) -> (Node, Attempted<T>) {
-        let one = |node: Node| {
-            let answer = ask(node.clone());
+        let one = |asked: &mut Asked, node: Node| {
+            let watch = node.link.watch();
+            asked.nodes.push((node.clone(), watch.clone()));
+            let answer = ask(node.clone(), watch);
             async move { (node, answer.await) }
         };
-        let mut running = FuturesUnordered::from_iter([one(first.clone())]);
-        let mut asked = Asked { nodes: vec![(first, self.platform.now())], failed: Vec::new() };
+        let mut asked = Asked { nodes: Vec::new(), failed: Vec::new() };
+        let mut running = FuturesUnordered::from_iter([one(&mut asked, first)]);
         loop {
             let next =
                 if beside { self.nodes().pick_beside(&self.platform, |address| asked.has(address)) } else { None };
             tokio::select! {
-                biased;
-                Some((node, answer)) = running.next() => match answer {
-                    Err(failure) if !is_final(&failure.1) => {
-                        asked.failed.push((node, failure));
-                        if running.is_empty() {
-                            let (node, failure) = asked.failed.swap_remove(0);
-                            return (node, Err(failure));
+                            biased;
+                            Some((node, answer)) = running.next() => match answer {
+                                Err(failure) if !is_final(&failure.1) => {
+                                    asked.failed.push((node, failure));
+                                    if running.is_empty() {
+                                        let (node, failure) = asked.failed.swap_remove(0);
+                                        return (node, Err(failure));
+                                    }
+                                }
+                                answer => {
+                                    self.note_outrun(&asked, &node, hedge, step);
+                                    return (node, answer);
+                                }
+                            },
+                            _ = until(&self.platform, || asked.hedge_at(hedge, self.config.answer_timeout), pending::<()>()), if next.is_some() => {
+                                if let Some(next) = next {
+            running.push(one(&mut asked, next));
+                                }
+                            }
                         }
-                    }
-                    answer => {
-                        self.note_outrun(&asked, &node, hedge, step);
-                        return (node, answer);
-                    }
-                },
-                () = self.platform.sleep(hedge), if next.is_some() => {
-                    if let Some(next) = next {
-                        asked.nodes.push((next.clone(), self.platform.now()));
-                        running.push(one(next));
-                    }
-                }
-            }
         }
     }
 
     /// Avoids the nodes that failed before `winner` answered, or were silent for longer than `hedge`.
     fn note_outrun(&self, asked: &Asked, winner: &Node, hedge: Duration, step: &str) {
         let now = self.platform.now();
-        for (node, at) in asked.nodes.iter().filter(|(node, _)| node.address != winner.address) {
+        for (node, watch) in asked.nodes.iter().filter(|(node, _)| node.address != winner.address) {
             match asked.failed.iter().find(|(failed, _)| failed.address == node.address) {
                 Some((_, (_, error))) => self.note_failure(&node.address, error),
-                None if now - *at >= hedge => self.note_failure(&node.address, &silent(node, step)),
+                None if now >= watch.no_data_at(Duration::ZERO, hedge) => {
+                    self.note_failure(&node.address, &silent(node, step))
+                }
                 None => {}
             }
         }
@@ -83,6 +87,15 @@ impl<P: Platform> Core<P> {
 }
 
 impl Asked {
+    /// The time at which another node is asked. An answer that has begun to arrive may pause for `stall`, as a second
+    /// copy would share the line with it.
+    ///
+    /// Progress frames do not count. A node that sends them for a read waits for its peers, and another may not have to.
+    fn hedge_at(&self, hedge: Duration, stall: Duration) -> Duration {
+        let due = |watch: &Watch| watch.no_data_at(Duration::ZERO, if watch.is_downloading() { stall } else { hedge });
+        self.nodes.iter().map(|(_, watch)| due(watch)).max().unwrap_or_default()
+    }
+
     fn has(&self, address: &Arc<str>) -> bool {
         self.nodes.iter().any(|(node, _)| node.address == *address)
     }

@@ -9,7 +9,8 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::v1::GetTopologyResponse;
 
-use crate::platform::{Channel, Platform, erase};
+use crate::link::Link;
+use crate::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Time for which a failed node is avoided, doubled with each failure in a row.
@@ -39,7 +40,7 @@ pub(crate) enum Target {
 pub(crate) struct Node {
     pub address: Arc<str>,
     pub label: Arc<Label>,
-    pub channel: Channel,
+    pub link: Link,
 }
 
 /// The name of a node for messages: its name, once known, and its address.
@@ -60,13 +61,13 @@ impl fmt::Display for Label {
 
 /// A slot on a connection, for a stream or for a call that waits for an event. Released when dropped.
 pub(crate) struct Seat {
-    pub channel: Channel,
+    pub link: Link,
     _taken: Arc<()>,
 }
 
 /// A connection that carries only seats.
 struct Further {
-    channel: Channel,
+    link: Link,
     seats: Arc<()>,
 }
 
@@ -80,13 +81,21 @@ struct Entry {
     label: Arc<Label>,
     id: Option<NodeId>,
     name: String,
-    channel: Option<Channel>,
-    /// Seats on `channel`.
+    link: Option<Link>,
+    /// Seats on `link`.
     seats: Arc<()>,
     /// Opened as needed, closed when all their seats are free.
     further: Vec<Further>,
     failures: u32,
     rests_until: Duration,
+    /// Like `rests_until`, but a success of another call does not end it.
+    avoided_until: Duration,
+}
+
+impl Entry {
+    fn usable_at(&self) -> Duration {
+        self.rests_until.max(self.avoided_until)
+    }
 }
 
 /// All nodes that were configured or learnt.
@@ -96,12 +105,20 @@ pub(crate) struct NodeBook {
     leaders: BTreeMap<GroupId, NodeId>,
     /// The addresses in the last topology; empty until there is one.
     members: Vec<String>,
+    /// Round trip to the node of the last sign-in; assumed for new connections.
+    round_trip: Duration,
 }
 
 impl NodeBook {
     /// The configured nodes; `spread` makes clients start at different ones.
     pub fn new(addresses: &[String], spread: u64) -> Self {
-        let mut book = Self { entries: Vec::new(), preferred: 0, leaders: BTreeMap::new(), members: Vec::new() };
+        let mut book = Self {
+            entries: Vec::new(),
+            preferred: 0,
+            leaders: BTreeMap::new(),
+            members: Vec::new(),
+            round_trip: Duration::ZERO,
+        };
         for address in addresses {
             book.entry(address);
         }
@@ -118,11 +135,12 @@ impl NodeBook {
                 address,
                 id: None,
                 name: String::new(),
-                channel: None,
+                link: None,
                 seats: Arc::default(),
                 further: Vec::new(),
                 failures: 0,
                 rests_until: Duration::ZERO,
+                avoided_until: Duration::ZERO,
             });
             self.entries.len() - 1
         });
@@ -149,7 +167,7 @@ impl NodeBook {
     /// The address of the node that calls go to, if it has answered the last one.
     pub fn in_use(&self) -> Option<&str> {
         let entry = self.entries.get(self.preferred)?;
-        (entry.failures == 0 && entry.channel.is_some()).then_some(&*entry.address)
+        (entry.failures == 0 && entry.link.is_some()).then_some(&*entry.address)
     }
 
     /// Applies the topology that a node sent.
@@ -200,7 +218,7 @@ impl NodeBook {
     /// The node for a call: the wanted one, else the last one used, else the next working one.
     pub fn pick<P: Platform>(&mut self, platform: &P, target: &Target) -> Result<Node, Error> {
         let now = platform.now();
-        let works = |entry: &Entry| entry.rests_until <= now;
+        let works = |entry: &Entry| entry.usable_at() <= now;
         let at = match target {
             Target::Only(wanted) => Some(self.only(wanted)?),
             Target::Prefer(id) => self.entries.iter().position(|entry| entry.id == Some(*id) && works(entry)),
@@ -221,7 +239,7 @@ impl NodeBook {
         let (now, count) = (platform.now(), self.entries.len());
         let order = (0..count).map(|step| (self.preferred + step) % count);
         let others = order.filter(|&at| !is_asked(&self.entries[at].address));
-        let at = others.min_by_key(|&at| self.entries[at].rests_until.max(now))?;
+        let at = others.min_by_key(|&at| self.entries[at].usable_at().max(now))?;
         Some(self.connect(platform, at))
     }
 
@@ -231,24 +249,24 @@ impl NodeBook {
         let entry = self.entry(&node.address);
         entry.further.retain(|further| taken(&further.seats) > 0);
         if taken(&entry.seats) < LASTING_ON_FIRST {
-            return Seat { channel: node.channel.clone(), _taken: entry.seats.clone() };
+            return Seat { link: node.link.clone(), _taken: entry.seats.clone() };
         }
         let has_room = |further: &Further| taken(&further.seats) < LASTING_ON_FURTHER;
         let at = entry.further.iter().position(has_room).unwrap_or_else(|| {
-            let channel = erase(platform.channel(&entry.address), entry.label.clone());
-            entry.further.push(Further { channel, seats: Arc::default() });
+            let link = Link::new(platform, &entry.address, entry.label.clone(), node.link.round_trip());
+            entry.further.push(Further { link, seats: Arc::default() });
             entry.further.len() - 1
         });
-        let Further { channel, seats } = &entry.further[at];
-        Seat { channel: channel.clone(), _taken: seats.clone() }
+        let Further { link, seats } = &entry.further[at];
+        Seat { link: link.clone(), _taken: seats.clone() }
     }
 
     fn connect<P: Platform>(&mut self, platform: &P, at: usize) -> Node {
         let entry = &mut self.entries[at];
         entry.further.retain(|further| taken(&further.seats) > 0);
-        let channel =
-            entry.channel.get_or_insert_with(|| erase(platform.channel(&entry.address), entry.label.clone())).clone();
-        Node { address: entry.address.clone(), label: entry.label.clone(), channel }
+        let open = || Link::new(platform, &entry.address, entry.label.clone(), self.round_trip);
+        let link = entry.link.get_or_insert_with(open).clone();
+        Node { address: entry.address.clone(), label: entry.label.clone(), link }
     }
 
     fn only(&mut self, wanted: &str) -> Result<usize, Error> {
@@ -268,8 +286,8 @@ impl NodeBook {
     fn next_working(&self, now: Duration) -> Option<usize> {
         let count = self.entries.len();
         let order = (0..count).map(|step| (self.preferred + step) % count);
-        let working = order.clone().find(|&at| self.entries[at].rests_until <= now);
-        working.or_else(|| order.min_by_key(|&at| self.entries[at].rests_until))
+        let working = order.clone().find(|&at| self.entries[at].usable_at() <= now);
+        working.or_else(|| order.min_by_key(|&at| self.entries[at].usable_at()))
     }
 
     /// Avoids a node for a while; the next call goes elsewhere.
@@ -277,6 +295,31 @@ impl NodeBook {
         if let Some(entry) = self.entries.iter_mut().find(|entry| &*entry.address == address) {
             entry.rests_until = now + REST_MAX.min(REST_MIN * 2u32.pow(entry.failures.min(8)));
             entry.failures += 1;
+        }
+    }
+
+    /// Prefers all other nodes for the longest time, even if other calls succeed at this one.
+    pub fn avoid(&mut self, address: &str, now: Duration) {
+        self.entry(address).avoided_until = now + REST_MAX;
+    }
+
+    /// Replaces the connections to a node that have been silent for `time`: this machine's address may have changed.
+    pub fn drop_silent_links(&mut self, address: &str, time: Duration) {
+        let entry = self.entry(address);
+        entry.link.take_if(|link| link.has_fallen_silent(time));
+        entry.further.retain(|further| !further.link.has_fallen_silent(time));
+    }
+
+    /// The round trip to the node of the last sign-in.
+    pub fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    /// Assumes the round trip of `link` for connections that have not measured their own yet.
+    pub fn note_round_trip(&mut self, link: &Link) {
+        self.round_trip = link.round_trip();
+        for other in self.entries.iter().filter_map(|entry| entry.link.as_ref()) {
+            other.assume_round_trip(self.round_trip);
         }
     }
 

@@ -40,11 +40,16 @@ const OFFSET: &str = "unibus-offset";
 const TO: &str = "unibus-to";
 const FAILED: &str = "unibus-failed";
 
-/// First and longest pause before a message is repeated; each pause is twice the one before.
+/// First and longest pause before a message is repeated; each pause is twice the one before. The time that an
+/// answer needs to travel is added.
 const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 const REQUEST_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Time for which an offer is valid: a requester that has not taken it by then has taken another one, or is gone.
 const OFFER_STANDS: Duration = Duration::from_millis(200);
+/// Time for a message and its answer to travel, in latencies of a publish: up, between nodes and down, both ways.
+const TRAVEL_LATENCIES: u32 = 4;
+/// Maximum of that time: 300 ms on each of those paths. A slower publish was large, or met a failover.
+const TRAVEL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Requesters that are remembered. The latest is served first; forgotten ones ask again.
 const ASKED_MAX: usize = 256;
 /// Answers kept for repetition, and requests known to be done: more than arrive while a request is repeated.
@@ -95,6 +100,11 @@ impl Answers {
     }
 }
 
+/// The expected time until the answer to a message arrives, by the latency of publishing it.
+fn travel_time(latency: Duration) -> Duration {
+    TRAVEL_TIME_MAX.min(TRAVEL_LATENCIES * latency)
+}
+
 fn failed(why: impl Into<String>) -> Message {
     Message::new(why.into()).header(FAILED, "true")
 }
@@ -112,9 +122,10 @@ impl<P: Platform> Talk<P> {
     async fn open(client: &Client<P>, room: &Subject, keys: &Path) -> Result<Self, Error> {
         let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
         let sealer = || Sealer::new(client.clone(), keys);
-        let seals = Seals::of(sealer(), room).await?;
+        let found = client.room_to_publish(room.into()).await?;
+        let seals = Seals::of_room(sealer(), room, &found).await?;
         let subscription = client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
-        let publisher = client.publisher(room).open().await?;
+        let publisher = client.publisher(room).in_room(found).open().await?;
         let (platform, opener) = (client.core.platform.clone(), Opener::new(sealer()));
         Ok(Self { platform, publisher, seals, subscription, opener })
     }
@@ -156,15 +167,23 @@ impl<P: Platform> Talk<P> {
         mut wants: impl FnMut(&str, &Received) -> bool,
     ) -> Result<Option<Received>, Error> {
         let platform = self.platform.clone();
+        let mut is_due = true;
         while platform.now() < ends {
-            let said = self.say(kind, id, message.clone());
-            timeout(&platform, ends.saturating_sub(platform.now()), said).await.transpose()?;
-            let again = ends.min(platform.now() + pause);
+            let begun = platform.now();
+            if is_due {
+                let said = self.say(kind, id, message.clone());
+                timeout(&platform, ends.saturating_sub(begun), said).await.transpose()?;
+            }
+            let latency = platform.now() - begun;
+            // The receiver of a large message needs about as long for it as the sender did.
+            let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
             while let Some((kind, of, heard)) = self.hear(Some(again)).await? {
                 if of == id && wants(kind, &heard) {
                     return Ok(Some(heard));
                 }
             }
+            // The message that is arriving may be the answer.
+            is_due = !self.subscription.is_downloading();
             pause = pause_max.min(2 * pause);
         }
         Ok(None)
@@ -331,8 +350,10 @@ impl<P: Platform> Replier<P> {
         if self.offered.is_none()
             && let Some(id) = self.asked.pop()
         {
+            let begun = self.talk.platform.now();
             self.talk.say(OFFER, id, Message::default()).await?;
-            self.offered = Some((id, self.talk.platform.now() + OFFER_STANDS));
+            let now = self.talk.platform.now();
+            self.offered = Some((id, now + OFFER_STANDS + travel_time(now - begun)));
         }
         Ok(self.offered.map(|(_, until)| until))
     }

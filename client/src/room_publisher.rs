@@ -70,6 +70,12 @@ impl RoomPublisher {
         self.client.release(&self.publisher).await
     }
 
+    /// Like [`release`](Self::release), for a program that is about to exit: it does not wait for the answer of a
+    /// distant node. If the request is lost, nodes remember the run for its whole time.
+    pub async fn release_unconfirmed(&self) -> Result<(), Error> {
+        self.client.release_unconfirmed(&self.publisher).await
+    }
+
     /// Publishes messages that may have been published under this key before, by any program of this device; then it
     /// returns the earlier answers. Nodes remember the key for the time `kept`, from a minute to a day, and at most
     /// 10,000 keys of a user in a room. Other messages under the same key are refused, except in encrypted

@@ -13,11 +13,14 @@ use unibus_proto::id::ClusterId;
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::Document;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
-use unibus_proto::v1::{ChallengeRequest, ChallengeResponse, SignInRequest, Signed, Token, TokenClaims};
+use unibus_proto::v1::{
+    ChallengeRequest, ChallengeResponse, GetTopologyResponse, SignInRequest, SignInResponse, Signed, Token, TokenClaims,
+};
 
 use crate::core::{Core, Rpc, silent, topology};
+use crate::link::Watch;
 use crate::nodes::Node;
-use crate::platform::{Channel, Platform, timeout};
+use crate::platform::{Channel, Platform};
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// The scheme of the `authorization` metadata.
@@ -26,9 +29,8 @@ const SCHEME: &str = "Unibus";
 /// Time limit for reading the topology, which nodes answer from memory.
 const LEARN_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Time after which a sign-in is also tried at another node. A node in reach answers sooner, and one that hangs costs
-/// no more than this. A first sign-in over round trips of 100 ms (connection, TLS, two calls) takes longer: then
-/// another node is asked too.
+/// Silence after which a sign-in is also tried at another node, so that one that hangs costs no more than this. At the
+/// first contact no round trip is known, and a node more than 100 ms away (TCP, TLS, one call) looks the same.
 const HEDGE: Duration = Duration::from_millis(300);
 
 /// Least difference between two challenges in a row that shows that the node's clock was corrected between them, in
@@ -56,6 +58,8 @@ struct SignedIn {
     at: Node,
     value: MetadataValue<Ascii>,
     lifetime: Duration,
+    /// Older nodes send none.
+    topology: Option<GetTopologyResponse>,
 }
 
 /// The current token.
@@ -77,13 +81,16 @@ impl<P: Platform> Core<P> {
         if let Some(current) = held.as_ref().filter(|current| now < current.authorization.renew_at) {
             return Ok(current.authorization.clone());
         }
-        let signed_in = timeout(&self.platform, self.config.attempt_timeout, self.sign_in_beside(node)).await;
-        match (signed_in.unwrap_or_else(|| Err(silent(node, "the sign-in"))), held) {
-            (Ok(SignedIn { at, value, lifetime }), _) => {
+        match (self.sign_in_beside(node).await, held) {
+            (Ok(SignedIn { at, value, lifetime, topology }), _) => {
                 slot.0 += 1;
                 let authorization = Authorization { value, generation: slot.0, renew_at: now + lifetime * 3 / 4 };
                 slot.1 = Some(Current { authorization: authorization.clone(), ends_at: now + lifetime });
-                self.learn_nodes(&at, &authorization).await;
+                self.nodes().note_round_trip(&at.link);
+                match topology {
+                    Some(topology) => self.nodes().learn(&topology),
+                    None => self.learn_nodes(&at, &authorization).await,
+                }
                 self.events.emit(ClientEvent::SignedIn { node: at.address.to_string() });
                 // The call would also wait for a node that was too slow here.
                 if at.address == node.address { Ok(authorization) } else { Err(silent(node, "the sign-in")) }
@@ -100,10 +107,11 @@ impl<P: Platform> Core<P> {
 
     /// Signs in at `node` and, while none answers, at the other nodes too, unless the client uses only one node.
     async fn sign_in_beside(&self, node: &Node) -> Result<SignedIn, Error> {
-        let ask = |at: Node| -> BoxFuture<'_, _> {
+        let ask = |at: Node, watch: Watch| -> BoxFuture<'_, _> {
             Box::pin(async move {
-                let (value, lifetime) = self.sign_in(&at).await.map_err(|error| (0, error))?;
-                Ok(SignedIn { at, value, lifetime })
+                let signing_in = Box::pin(self.sign_in(&at, &watch));
+                let signed_in = watch.until_silent(&self.platform, self.silence_limit(&at.link), signing_in).await;
+                signed_in.unwrap_or_else(|| Err(silent(&at, "the sign-in"))).map_err(|error| (0, error))
             })
         };
         let beside = self.config.pin.is_none();
@@ -113,10 +121,16 @@ impl<P: Platform> Core<P> {
     /// Reads the topology with each new token, as nodes come and go: calls to leaders, and failover beyond the configured addresses, depend on it. A node
     /// that does not answer this will not answer the call either, which then reports the reason.
     async fn learn_nodes(&self, node: &Node, authorization: &Authorization) {
-        let rpc = Rpc { channel: node.channel.clone(), authorization: authorization.clone() };
-        if let Some(Ok(answer)) = timeout(&self.platform, LEARN_PATIENCE, topology(rpc)).await {
+        let watch = node.link.watch();
+        let answer = topology(Rpc::new(&watch, authorization.clone()));
+        if let Some(Ok(answer)) = watch.until_silent(&self.platform, LEARN_PATIENCE, answer).await {
             self.nodes().learn(answer.get_ref());
         }
+    }
+
+    /// The current token, once a sign-in that is under way has ended. Does not sign in.
+    pub async fn held_token(&self) -> Option<Authorization> {
+        self.tokens.current.lock().await.1.as_ref().map(|current| current.authorization.clone())
     }
 
     /// Drops the token of this generation after a node has refused it.
@@ -125,8 +139,8 @@ impl<P: Platform> Core<P> {
         slot.1.take_if(|current| current.authorization.generation == generation);
     }
 
-    async fn sign_in(&self, node: &Node) -> Result<(MetadataValue<Ascii>, Duration), Error> {
-        let mut auth = AuthServiceClient::new(node.channel.clone());
+    async fn sign_in(&self, node: &Node, watch: &Watch) -> Result<SignedIn, Error> {
+        let mut auth = AuthServiceClient::new(watch.channel());
         let challenge = self.challenge(&mut auth).await?;
         let mut request = SignInRequest { claims: Some(self.claims(&challenge)?), ..SignInRequest::default() };
         let mut answer = auth.sign_in(request.clone()).await.map_err(Error::from);
@@ -146,10 +160,11 @@ impl<P: Platform> Core<P> {
             request = SignInRequest { claims: Some(self.claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
-        let token = answer?.into_inner().token.unwrap_or_default();
+        let SignInResponse { token, topology } = answer?.into_inner();
+        let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
         let text = format!("{SCHEME} {}", STANDARD.encode(token.encode_to_vec()));
-        Ok((text.parse().expect("base64 is ASCII"), lifetime))
+        Ok(SignedIn { at: node.clone(), value: text.parse().expect("base64 is ASCII"), lifetime, topology })
     }
 
     async fn challenge(&self, auth: &mut AuthServiceClient<Channel>) -> Result<ChallengeResponse, Error> {

@@ -19,9 +19,10 @@ use crate::{Error, ErrorCode, Platform};
 /// Time limit for connecting. A dead host does not answer a SYN, and the next node must still be tried within the
 /// promised 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A stalled connection is detected within interval + timeout.
+/// An idle connection that has stalled is closed within interval + timeout; calls notice silence sooner by themselves.
+/// The timeout lets a ping queue behind 1 MiB at 1 Mbit/s.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Room for a full subscriber queue in flight (4 MiB), with space for other answers beside it.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;

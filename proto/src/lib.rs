@@ -26,6 +26,7 @@ pub mod input;
 pub mod limits;
 pub mod position;
 pub mod principal;
+pub mod progress;
 pub mod signed;
 #[cfg(feature = "hash")]
 pub mod stored;

@@ -116,6 +116,13 @@ fn fields_of_level_6() {
 }
 
 #[test]
+fn fields_of_level_7() {
+    check("consumer-fetch-id", &log::ConsumerFetch { fetch_id: 7, ..ex::consumers::fetch_with_keys() });
+    check("consumer-ack-fetch-id", &log::ConsumerAck { fetch_id: 7, ..ex::consumers::failed() });
+    check("unacked-run-unconfirmed", &row::UnackedRun { fetch_id: 7, unconfirmed: true, ..Default::default() });
+}
+
+#[test]
 fn every_kind_of_reply() {
     use log::reply::Reply;
     for reply in ex::replies() {

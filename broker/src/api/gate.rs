@@ -19,9 +19,11 @@ use tonic_types::StatusExt;
 use tracing::Instrument;
 use tracing::field::Empty;
 use unibus_proto::code::ErrorCode;
-use unibus_raft_store::env::{Env, timeout};
+use unibus_proto::progress::{CALL_DURATION_MAX, HEADER};
+use unibus_raft_store::env::{Env, sleep};
 
 use super::connection::{Connection, SignInPermit};
+use super::progress::{Activity, Shape, report};
 use super::status::explained;
 use super::{LocalCaller, to_status};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -31,13 +33,11 @@ use crate::spans;
 const AUTHORIZATION_BYTES_MAX: usize = 6 << 10;
 /// The scheme before the token.
 const SCHEME: &str = "Unibus ";
-/// Deadline of a unary call. Some go through several groups in sequence, each with a patience of 2 s: creating a room
-/// takes five steps.
-const UNARY_PATIENCE: Duration = Duration::from_secs(15);
+/// Time without a byte of an incomplete request after which a unary call fails: several retransmissions on a bad line.
+/// The steps of a call that was received have limits of their own.
+const UPLOAD_SILENCE: Duration = Duration::from_secs(15);
 /// Deadline of calls before the sign-in, which get less time.
 const SIGN_IN_PATIENCE: Duration = Duration::from_secs(10);
-/// Deadline of a snapshot of every group on a slow disk.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
 
 /// Classes of RPCs with different rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +45,7 @@ enum Rpc {
     /// Needs no token.
     SignIn,
     /// Has no deadline: it lives as long as the caller wants.
-    Stream,
-    Snapshot,
+    Stream(Shape),
     Unary,
 }
 
@@ -56,10 +55,10 @@ impl Rpc {
             "/unibus.v1.AuthService/Challenge"
             | "/unibus.v1.AuthService/SignIn"
             | "/unibus.v1.EnrollmentService/Enroll" => Self::SignIn,
-            "/unibus.v1.MessageService/PublishStream"
-            | "/unibus.v1.MessageService/Subscribe"
-            | "/unibus.v1.BackupService/CreateBackup" => Self::Stream,
-            "/unibus.v1.ClusterService/Snapshot" => Self::Snapshot,
+            "/unibus.v1.MessageService/PublishStream" => Self::Stream(Shape::Answers),
+            "/unibus.v1.MessageService/Subscribe" | "/unibus.v1.BackupService/CreateBackup" => {
+                Self::Stream(Shape::Feed)
+            }
             _ => Self::Unary,
         }
     }
@@ -67,9 +66,8 @@ impl Rpc {
     fn patience(self) -> Option<Duration> {
         match self {
             Self::SignIn => Some(SIGN_IN_PATIENCE),
-            Self::Stream => None,
-            Self::Snapshot => Some(SNAPSHOT_PATIENCE),
-            Self::Unary => Some(UNARY_PATIENCE),
+            Self::Stream(_) => None,
+            Self::Unary => Some(CALL_DURATION_MAX),
         }
     }
 
@@ -109,11 +107,32 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 /// Lets a request through, with its [`Caller`] in the extensions, or answers it.
 pub(super) async fn pass<E: Env>(State(service): State<Service<E>>, request: Request<Body>, next: Next) -> Response {
     let rpc = Rpc::of(request.uri().path());
+    let wants_progress = request.headers().contains_key(HEADER);
+    let activity = Activity::default();
+    let mut request = request.map(|body| activity.observe(body));
+    request.extensions_mut().insert(activity.clone());
+
+    let response = Box::pin(respond(service, rpc, activity.clone(), request, next));
+    match rpc {
+        _ if !wants_progress => response.await,
+        Rpc::Stream(shape) => report::<E>(shape, activity, response).await,
+        Rpc::SignIn | Rpc::Unary => report::<E>(Shape::Unary, activity, response).await,
+    }
+}
+
+async fn respond<E: Env>(
+    service: Service<E>,
+    rpc: Rpc,
+    activity: Activity,
+    request: Request<Body>,
+    next: Next,
+) -> Response {
     let response = match rpc.deadline(request.headers()) {
-        Ok(Some(deadline)) => {
-            let answered = timeout::<E, _>(deadline, answer(&service, rpc, request, next)).await;
-            answered.unwrap_or_else(|| Err(too_late(deadline)))
-        }
+        Ok(Some(deadline)) => tokio::select! {
+            biased;
+            answered = answer(&service, rpc, request, next) => answered,
+            failure = time_out::<E>(deadline, &activity) => Err(failure),
+        },
         Ok(None) => answer(&service, rpc, request, next).await,
         Err(failure) => Err(failure),
     };
@@ -141,9 +160,9 @@ async fn answer<E: Env>(service: &Service<E>, rpc: Rpc, mut request: Request<Bod
     };
     request.extensions_mut().insert(caller);
     match (rpc, connection) {
-        (Rpc::Stream, None) => Ok(next.run(request).await),
+        (Rpc::Stream(_), None) => Ok(next.run(request).await),
         (_, None) => Ok(traced(request, next).await),
-        (Rpc::Stream, Some(connection)) => {
+        (Rpc::Stream(_), Some(connection)) => {
             let permit = connection.begin_stream()?;
             Ok(next.run(request).await.map(|answers| holding(permit, answers)))
         }
@@ -233,7 +252,20 @@ async fn signed_in<E: Env>(service: &Service<E>, token: &[u8], connection: Optio
     Ok(caller)
 }
 
-fn too_late(deadline: Duration) -> Failure {
+/// Resolves at the deadline of a call, or when its request has stopped arriving.
+async fn time_out<E: Env>(deadline: Duration, activity: &Activity) -> Failure {
+    let mut remaining = deadline;
+    let mut seen = 0;
+    while remaining > UPLOAD_SILENCE {
+        sleep::<E>(UPLOAD_SILENCE).await;
+        remaining -= UPLOAD_SILENCE;
+        if !activity.is_progressing(&mut seen) {
+            let message =
+                format!("the request is incomplete, and no byte arrived for {UPLOAD_SILENCE:?}; send it again");
+            return Failure::new(ErrorCode::Unreachable, message);
+        }
+    }
+    sleep::<E>(remaining).await;
     let message =
         format!("not answered within the deadline of {deadline:?}; it may have happened: retry with the same ids");
     Failure::new(ErrorCode::OutcomeUnknown, message)
@@ -282,13 +314,13 @@ mod tests {
     #[test]
     fn the_caller_may_shorten_the_deadline_and_not_lengthen_it() {
         let with = |value| Rpc::Unary.deadline(&headers("grpc-timeout", value));
-        assert_eq!(Rpc::Unary.deadline(&HeaderMap::new()), Ok(Some(UNARY_PATIENCE)));
+        assert_eq!(Rpc::Unary.deadline(&HeaderMap::new()), Ok(Some(CALL_DURATION_MAX)));
         assert_eq!(with("1S"), Ok(Some(Duration::from_millis(950))));
         assert_eq!(with("200m"), Ok(Some(Duration::from_millis(190))));
-        assert_eq!(with("99999999H"), Ok(Some(UNARY_PATIENCE)));
+        assert_eq!(with("99999999H"), Ok(Some(CALL_DURATION_MAX)));
         for wrong in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "0S"] {
             assert_eq!(with(wrong).expect_err("refused").code, ErrorCode::Invalid, "{wrong:?}");
         }
-        assert_eq!(Rpc::Stream.deadline(&headers("grpc-timeout", "1S")), Ok(None));
+        assert_eq!(Rpc::Stream(Shape::Feed).deadline(&headers("grpc-timeout", "1S")), Ok(None));
     }
 }

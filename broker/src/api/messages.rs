@@ -9,6 +9,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::v1::message_service_server::MessageService;
 use unibus_proto::v1::{
     FetchRangeRequest, FetchRangeResponse, PublishRequest, PublishResponse, SubscribeRequest, SubscribeResponse,
@@ -16,6 +17,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::order::{Order, Sent};
+use super::progress::Activity;
 use super::status::explained;
 use super::{Api, answer, caller, to_status};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -40,7 +42,8 @@ impl<E: Env> MessageService for Api<E> {
         request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStreamStream>, Status> {
         let caller = caller(&request)?;
-        let publishing = PublishStream::new(self.service.clone(), caller, request.into_inner());
+        let activity = request.extensions().get::<Activity>().cloned().unwrap_or_default();
+        let publishing = PublishStream::new(self.service.clone(), caller, activity, request.into_inner());
         let answers =
             stream::unfold(publishing, |mut publishing| async { Some((publishing.next().await?, publishing)) });
         Ok(Response::new(answers.boxed()))
@@ -76,6 +79,7 @@ struct Admitted {
 struct PublishStream<E: Env> {
     service: Service<E>,
     caller: Caller,
+    activity: Activity,
     requests: Streaming<PublishRequest>,
     ended: bool,
     /// The reason why no more requests are read; sent after the answers to the earlier ones.
@@ -91,13 +95,14 @@ struct PublishStream<E: Env> {
 }
 
 impl<E: Env> PublishStream<E> {
-    fn new(service: Service<E>, caller: Caller, requests: Streaming<PublishRequest>) -> Self {
+    fn new(service: Service<E>, caller: Caller, activity: Activity, requests: Streaming<PublishRequest>) -> Self {
         let (unanswered, last_of_room) = (FuturesUnordered::new(), BTreeMap::new());
         let stops = service.clone();
         let stopped = async move { stops.stopped().await }.boxed();
         Self {
             service,
             caller,
+            activity,
             requests,
             ended: false,
             fault: None,
@@ -117,6 +122,7 @@ impl<E: Env> PublishStream<E> {
                     return self.fault.take().map(Err);
                 }
             }
+            self.activity.set_unanswered(!self.unanswered.is_empty() || self.admitting.is_some());
             tokio::select! {
                 biased;
                 Some((sent, mut response)) = self.unanswered.next(), if !self.unanswered.is_empty() => {
@@ -167,6 +173,20 @@ impl<E: Env> PublishStream<E> {
         let answer = in_turn(self.service.clone(), outcome, before, done);
         let answer = answer.map(move |answer| (sent, PublishResponse { request: tag, token_expires_ms, ..answer }));
         self.unanswered.push(answer.boxed());
+    }
+}
+
+impl<E: Env> Drop for PublishStream<E> {
+    /// Queues the release of a producer that arrived together with the end of the connection: a program that exits does
+    /// not wait for the answer.
+    fn drop(&mut self) {
+        if self.reads()
+            && let Some(Some(Ok(request))) = self.requests.next().now_or_never()
+            && request.first_number == PRODUCER_QUESTION
+        {
+            let sent = self.order.sent(&request);
+            drop(admit(self.service.clone(), self.caller.clone(), sent, request).now_or_never());
+        }
     }
 }
 

@@ -19,6 +19,7 @@ pub mod local;
 mod messages;
 pub mod metrics;
 mod order;
+mod progress;
 mod reflection;
 mod remote;
 mod rooms;

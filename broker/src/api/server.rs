@@ -26,7 +26,8 @@ use crate::setup::tls::ClientTls;
 
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
-const KEEPALIVE_PATIENCE: Duration = Duration::from_secs(10);
+/// A ping may queue behind a download: a full socket buffer of 4 MiB takes 34 s at 1 Mbit/s.
+const KEEPALIVE_PATIENCE: Duration = Duration::from_secs(40);
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Time for which streams may go on after that age, to end by themselves; SDKs resume on a new connection.
 const CONNECTION_AGE_GRACE: Duration = Duration::from_secs(60);
@@ -37,7 +38,8 @@ const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 4 * NOT_SIGNED_IN_MAX;
 /// Time limit for the sign-in on a new connection. HTTP/2 itself has none, not even for its preface.
 const SIGN_IN_PATIENCE: Duration = Duration::from_secs(15);
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// Lets a publish stream carry 110 Mbit/s over a round trip of 300 ms.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Pause after a failed accept, such as one for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -302,7 +302,7 @@ impl User {
     }
 
     pub async fn get(&self, room: &Room) -> Result<Room, Failure> {
-        let request = GetRoomRequest { room: Some(by_subject(&room.subject)) };
+        let request = GetRoomRequest { room: Some(by_subject(&room.subject)), ..Default::default() };
         Ok(self.service.get_room(&self.caller, request).await?.room.unwrap())
     }
 

@@ -27,7 +27,7 @@ async fn put(user: &User, room: &Room, settings: ConsumerSettings) -> PutConsume
 /// Fetches messages; returns sequence, body and number of deliveries of each.
 async fn fetch(user: &User, room: &Room, count_max: u32, wait: Duration) -> Result<Vec<(u64, String, u32)>, ErrorCode> {
     let (room, name, wait_ms) = (Some(by_subject(&room.subject)), "work".into(), wait.as_millis() as u64);
-    let request = FetchRequest { room, name, count_max, wait_ms };
+    let request = FetchRequest { room, name, count_max, wait_ms, ..Default::default() };
     let fetched = user.service.fetch(&user.caller, request).await.map_err(|failure| failure.code)?;
     let deliveries = fetched.batch.unwrap_or_default().deliveries().unwrap();
     assert_eq!(deliveries.len(), fetched.deliveries.len());
@@ -42,8 +42,13 @@ async fn fetch(user: &User, room: &Room, count_max: u32, wait: Duration) -> Resu
 
 async fn settle(user: &User, room: &Room, first_sequence: u64, count: u32, outcome: Outcome) {
     let settlements = vec![Settlement { first_sequence, count, outcome: outcome.into(), ..Settlement::default() }];
-    let request =
-        AckRequest { room: Some(by_subject(&room.subject)), name: "work".into(), settlements, reasons: vec![] };
+    let request = AckRequest {
+        room: Some(by_subject(&room.subject)),
+        name: "work".into(),
+        settlements,
+        reasons: vec![],
+        ..Default::default()
+    };
     user.service.ack(&user.caller, request).await.unwrap();
 }
 
@@ -189,7 +194,7 @@ async fn a_consumer_is_paused_moved_and_tells_what_is_left() {
     let failed = FailureReason { sequence: 1, reason: "exit code 2".into() };
     let settlements = vec![Settlement { first_sequence: 1, outcome: Outcome::Term.into(), ..Default::default() }];
     let (name, reasons) = ("work".into(), vec![failed]);
-    let ack = AckRequest { room: Some(by_subject("jobs.in")), name, settlements, reasons };
+    let ack = AckRequest { room: Some(by_subject("jobs.in")), name, settlements, reasons, ..Default::default() };
     alice.service.ack(&alice.caller, ack).await.unwrap();
     let of = |name: &str| ListDeadRequest { room: Some(by_subject("jobs.in")), name: name.into() };
     let dead = there.service.list_dead(&there.caller, of("work")).await.unwrap().messages;

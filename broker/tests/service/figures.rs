@@ -21,12 +21,21 @@ async fn put_consumer(user: &User, room: &Room) {
 
 async fn fetch(user: &User, room: &Room, count_max: u32) {
     let (room, name) = (Some(by_subject(&room.subject)), NAME.into());
-    user.service.fetch(&user.caller, FetchRequest { room, name, count_max, wait_ms: 0 }).await.unwrap();
+    user.service
+        .fetch(&user.caller, FetchRequest { room, name, count_max, wait_ms: 0, ..Default::default() })
+        .await
+        .unwrap();
 }
 
 async fn settle(user: &User, room: &Room, first_sequence: u64, outcome: Outcome) {
     let settlements = vec![Settlement { first_sequence, outcome: outcome.into(), ..Settlement::default() }];
-    let request = AckRequest { room: Some(by_subject(&room.subject)), name: NAME.into(), settlements, reasons: vec![] };
+    let request = AckRequest {
+        room: Some(by_subject(&room.subject)),
+        name: NAME.into(),
+        settlements,
+        reasons: vec![],
+        ..Default::default()
+    };
     user.service.ack(&user.caller, request).await.unwrap();
 }
 

@@ -301,7 +301,8 @@ async fn what_a_connection_announces_is_served() {
 
     let begun = std::time::Instant::now();
     let waiting = (0..200).map(|_| {
-        let request = FetchRequest { room: room.clone(), name: name.clone(), count_max: 1, wait_ms: 3_000 };
+        let request =
+            FetchRequest { room: room.clone(), name: name.clone(), count_max: 1, wait_ms: 3_000, ..Default::default() };
         let mut client = consumer_service_client::ConsumerServiceClient::new(channel.clone());
         let request = authorized(&alice, request);
         async move { client.fetch(request).await.map(drop) }

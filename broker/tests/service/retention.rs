@@ -162,7 +162,8 @@ async fn messages_that_every_consumer_has_acknowledged_are_gone_with_their_files
     let finish = async |name: &str| {
         let mut done = 0;
         while done < 100 {
-            let fetch = FetchRequest { room: of(), name: name.into(), count_max: 256, wait_ms: 1_000 };
+            let fetch =
+                FetchRequest { room: of(), name: name.into(), count_max: 256, wait_ms: 1_000, ..Default::default() };
             let found = alice.service.fetch(&alice.caller, fetch).await.unwrap().batch.unwrap().deliveries().unwrap();
             let ack = |entry: &Delivery| Settlement {
                 first_sequence: entry.sequence,
@@ -171,7 +172,7 @@ async fn messages_that_every_consumer_has_acknowledged_are_gone_with_their_files
             };
             let settlements: Vec<_> = found.iter().map(ack).collect();
             done += settlements.len();
-            let ack = AckRequest { room: of(), name: name.into(), settlements, reasons: vec![] };
+            let ack = AckRequest { room: of(), name: name.into(), settlements, reasons: vec![], ..Default::default() };
             alice.service.ack(&alice.caller, ack).await.unwrap();
         }
     };
@@ -227,7 +228,7 @@ async fn after_its_time_to_live_nobody_gets_a_message() {
         let mut reader = user.subscribe("ops.alarms", start_from::From::Sequence(1)).await.unwrap();
         assert_eq!(reader.messages(1).await, [("ops.alarms".to_string(), 2, "stays".to_string())]);
     }
-    let fetch = FetchRequest { room: of.clone(), name, count_max: 9, wait_ms: 0 };
+    let fetch = FetchRequest { room: of.clone(), name, count_max: 9, wait_ms: 0, ..Default::default() };
     let found = there.service.fetch(&there.caller, fetch).await.unwrap().batch.unwrap().deliveries().unwrap();
     assert_eq!(found.iter().map(|entry| entry.sequence).collect::<Vec<_>>(), [2]);
     let list = ListConsumersRequest { room: of, ..ListConsumersRequest::default() };

@@ -38,7 +38,10 @@ async fn a_room_without_access_looks_like_one_that_is_not_there() {
     assert_eq!(alice.service.list_rooms(&alice.caller, list("ops.>")).await.unwrap().rooms.len(), 1);
     assert!(alice.service.list_rooms(&alice.caller, list("other.>")).await.unwrap().rooms.is_empty());
 
-    let local = alice.service.get_room(&Caller::Local, GetRoomRequest { room: Some(by_subject("ops.secret")) }).await;
+    let local = alice
+        .service
+        .get_room(&Caller::Local, GetRoomRequest { room: Some(by_subject("ops.secret")), ..Default::default() })
+        .await;
     assert_eq!(local.expect_err("the local socket is no member").code, ErrorCode::Forbidden);
 
     alice.change(&room, &bob.identity, Some(RoomRole::Reader)).await;

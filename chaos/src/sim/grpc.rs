@@ -30,6 +30,9 @@ use super::pipe::{PipeRx, PipeTx, pipe};
 use super::runtime::{Handle, SimRuntime};
 use super::timer::SimInstant;
 
+/// Largest frame, as on real connections: a large message arrives piece by piece, which shows progress on a thin link.
+const FRAME_BYTES_MAX: usize = 16 << 10;
+
 /// The services of a node at an address.
 #[derive(Clone)]
 struct Listener {
@@ -208,8 +211,7 @@ async fn pump(mut body: Body, mut pipe: PipeTx<Part>) {
         };
         match frame {
             Some(Ok(frame)) => {
-                let size = frame.data_ref().map_or(64, Bytes::len);
-                if pipe.send(size, Part::Frame(frame)).await.is_err() {
+                if send_frame(&mut pipe, frame).await.is_err() {
                     return;
                 }
             }
@@ -218,6 +220,13 @@ async fn pump(mut body: Body, mut pipe: PipeTx<Part>) {
             None => return pipe.finish(),
         }
     }
+}
+
+async fn send_frame(pipe: &mut PipeTx<Part>, mut frame: Frame<Bytes>) -> Result<(), String> {
+    while let Some(data) = frame.data_mut().filter(|data| data.len() > FRAME_BYTES_MAX) {
+        pipe.send(FRAME_BYTES_MAX, Part::Frame(Frame::data(data.split_to(FRAME_BYTES_MAX)))).await?;
+    }
+    pipe.send(frame.data_ref().map_or(64, Bytes::len), Part::Frame(frame)).await
 }
 
 /// A body that arrives through the network.

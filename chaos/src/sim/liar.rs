@@ -96,9 +96,13 @@ impl Service<http::Request<Body>> for LiarChannel {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let call = request.uri().path().rsplit('/').next().unwrap_or_default();
         let lie = self.lies.lock().get(call).cloned();
+        if lie.is_some() {
+            // The answer is decoded as one message.
+            request.headers_mut().remove(unibus_proto::progress::HEADER);
+        }
         let answer = self.inner.call(request);
         Box::pin(async move {
             let (head, body) = answer.await?.into_parts();

@@ -9,4 +9,5 @@ mod forms;
 mod lines;
 mod node;
 mod rooms;
+mod slow_line;
 mod subscribe;

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1;
 
 use super::{Refusal, Sealer};
 use crate::platform::Platform;
@@ -26,6 +27,12 @@ impl<P: Platform> Seals<P> {
     /// Looks a room up. Nothing is published yet.
     pub async fn of(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let room = sealer.resolve(subject).await?;
+        Ok(Self(room.map(|room| (sealer, room))))
+    }
+
+    /// Like [`of`](Self::of), for the room that a node has just named for the subject.
+    pub(crate) async fn of_room(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Self, Error> {
+        let room = sealer.resolve_as(subject, room).await?;
         Ok(Self(room.map(|room| (sealer, room))))
     }
 

@@ -17,7 +17,7 @@ use super::lane::{Lane, LaneReply};
 use super::resume::ResumePoint;
 use super::window::{Verdict, Window};
 use crate::core::Core;
-use crate::failover::Failover;
+use crate::failover::{Deadline, Failover};
 use crate::nodes::Target;
 use crate::platform::{Platform, random};
 use crate::{ClientEvent, Error, ErrorCode};
@@ -62,6 +62,8 @@ pub(super) struct Actor<P: Platform> {
     inbox_open: bool,
     /// The messages that must arrive before the task has anything to do with them.
     threshold: FlushThreshold,
+    /// The time at which waiting messages are sent although they fill no request.
+    paced_until: Option<Duration>,
     lane: Option<Lane>,
     reply: mpsc::UnboundedSender<LaneReply>,
     answers: mpsc::UnboundedReceiver<LaneReply>,
@@ -70,8 +72,8 @@ pub(super) struct Actor<P: Platform> {
     failover: Failover,
     last_error: Option<Error>,
     paused_until: Duration,
-    /// Time since which the oldest unresolved message has been the oldest.
-    waiting_since: Duration,
+    /// The deadline of the oldest unresolved message, from the time at which it became the oldest.
+    deadline: Deadline,
     /// Time of the last request or answer.
     heard_at: Duration,
     /// The leader is elsewhere, or the stream's token is about to end: change streams once no request is in flight.
@@ -102,6 +104,7 @@ impl<P: Platform> Actor<P> {
             inbox,
             inbox_open: true,
             threshold: FlushThreshold::ANY,
+            paced_until: None,
             lane: None,
             reply,
             answers,
@@ -110,7 +113,7 @@ impl<P: Platform> Actor<P> {
             failover: Failover::default(),
             last_error: None,
             paused_until: Duration::ZERO,
-            waiting_since: Duration::ZERO,
+            deadline: Deadline::new(patience),
             heard_at: Duration::ZERO,
             moving: false,
             resends: 0,
@@ -154,8 +157,9 @@ impl<P: Platform> Actor<P> {
                 Some(error) => drop(push.done.send(Err(never_sent(error)))),
                 None => {
                     if self.window.is_empty() {
-                        self.waiting_since = self.core.platform.now();
-                        self.replace_forgotten();
+                        let now = self.core.platform.now();
+                        self.deadline = Deadline::new(now + self.patience);
+                        self.replace_forgotten(now);
                     }
                     self.window.push(push);
                 }
@@ -167,8 +171,8 @@ impl<P: Platform> Actor<P> {
     /// Replaces the producer after a long silence, as nodes may have forgotten it: the next message is the first of a
     /// new producer. If that were found out later, with an answer lost in between, nobody could tell whether the
     /// message was stored.
-    fn replace_forgotten(&mut self) {
-        let silence = self.waiting_since.saturating_sub(self.heard_at);
+    fn replace_forgotten(&mut self, now: Duration) {
+        let silence = now.saturating_sub(self.heard_at);
         let is_doubted = self.producer.kept.is_some_and(|kept| silence > kept / 2);
         if is_doubted && !self.producer.is_chosen && self.window.end() > 1 {
             self.reopen();
@@ -207,6 +211,7 @@ impl<P: Platform> Actor<P> {
     /// Sends every batch that can be sent now.
     async fn pump(&mut self) {
         self.threshold = FlushThreshold::ANY;
+        self.paced_until = None;
         if self.window.is_empty() || self.core.platform.now() < self.paused_until {
             return;
         }
@@ -223,6 +228,7 @@ impl<P: Platform> Actor<P> {
                 Ok(batch) => batch,
                 Err(missing) => {
                     self.threshold = missing;
+                    self.paced_until = self.window.paced_until().filter(|until| now < *until);
                     return;
                 }
             };
@@ -309,12 +315,27 @@ impl<P: Platform> Actor<P> {
         if self.window.is_empty() {
             return None;
         }
-        let gives_up = self.waiting_since + self.patience;
-        let next = match self.window.in_flight() {
-            0 => self.window.lingers_until().unwrap_or_default().max(self.paused_until),
-            _ => self.heard_at + self.core.config.answer_timeout,
+        let next = match self.silent_at() {
+            None => self.window.lingers_until().unwrap_or_default().max(self.paused_until),
+            Some(silent_at) => self.paced_until.map_or(silent_at, |paced| paced.min(silent_at)),
         };
-        Some(gives_up.min(next))
+        Some(self.gives_up().min(next))
+    }
+
+    /// The stream on which requests are in flight.
+    fn busy_lane(&self) -> Option<&Lane> {
+        self.lane.as_ref().filter(|_| self.window.in_flight() > 0)
+    }
+
+    /// The time at which the requests in flight are sent elsewhere, unless the node is heard before.
+    fn silent_at(&self) -> Option<Duration> {
+        self.busy_lane().map(|lane| lane.watch.silent_at(self.heard_at, self.core.config.answer_timeout))
+    }
+
+    /// The time at which the publisher fails, unless the node is heard before.
+    fn gives_up(&self) -> Duration {
+        let at = self.deadline.at();
+        self.busy_lane().map_or(at, |lane| lane.watch.postponed(at, self.heard_at, self.core.config.answer_timeout))
     }
 
     async fn check_time(&mut self) {
@@ -322,15 +343,16 @@ impl<P: Platform> Actor<P> {
         if self.window.is_empty() {
             return;
         }
-        if now >= self.waiting_since + self.patience {
+        if self.silent_at().is_some_and(|at| now >= at) {
+            if let Some(lane) = &self.lane {
+                lane.abandon();
+                self.core.note_silence(&lane.node);
+            }
+            self.lose_lane(Error::lost("publish: the node does not answer")).await;
+        } else if now >= self.gives_up() {
             let lost = || Error::lost("publish: no answer within the patience");
             let error = self.last_error.clone().unwrap_or_else(lost);
             self.fail(error);
-        } else if self.window.in_flight() > 0 && now >= self.heard_at + self.core.config.answer_timeout {
-            if let Some(lane) = &self.lane {
-                lane.abandon();
-            }
-            self.lose_lane(Error::lost("publish: the node does not answer")).await;
         } else if self.window.in_flight() == 0 && now >= self.paused_until {
             self.window.rewind();
         }
@@ -338,10 +360,11 @@ impl<P: Platform> Actor<P> {
 
     async fn heard(&mut self, tag: u64, response: &PublishResponse) {
         let (first, now) = (self.window.first(), self.core.platform.now());
+        self.credit_attempt();
         self.heard_at = now;
         let verdict = self.window.answer(tag, response, now);
         if self.window.first() > first {
-            self.waiting_since = now;
+            self.deadline = Deadline::new(now + self.patience);
             (self.resends, self.stamps, self.last_error) = (0, 0, None);
             self.failover.succeed();
             if let Some(lane) = &self.lane {
@@ -412,7 +435,14 @@ impl<P: Platform> Actor<P> {
         (self.reply, self.answers) = mpsc::unbounded_channel();
     }
 
+    fn credit_attempt(&mut self) {
+        if let Some(lane) = &self.lane {
+            self.deadline.note_attempt(self.heard_at, &lane.watch);
+        }
+    }
+
     async fn lose_lane(&mut self, error: Error) {
+        self.credit_attempt();
         let lane = self.lane.take();
         self.drop_lane();
         if let Some(lane) = lane {

@@ -18,7 +18,7 @@ use super::lane::LaneReply;
 use crate::core::Core;
 use crate::failover::Failover;
 use crate::nodes::Target;
-use crate::platform::{Platform, timeout};
+use crate::platform::Platform;
 use crate::{ClientEvent, Error, ErrorCode, trace};
 
 pub(super) struct EphemeralActor<P: Platform> {
@@ -125,7 +125,7 @@ impl<P: Platform> EphemeralActor<P> {
         };
         let (reply, mut answers) = mpsc::unbounded_channel();
         lane.submit(request, &reply).map_err(|error| failed(Error::unreachable(&node.address, &error)))?;
-        match timeout(&self.core.platform, self.core.config.answer_timeout, answers.recv()).await {
+        match lane.watch.until_silent(&self.core.platform, self.core.config.answer_timeout, answers.recv()).await {
             Some(Some(LaneReply::Response(_, PublishResponse { failure: Some(failure), leader, .. }))) => {
                 Err(failed(Error::from_failure(&failure, leader)))
             }
@@ -136,6 +136,7 @@ impl<P: Platform> EphemeralActor<P> {
             Some(Some(LaneReply::Broken(error))) => Err(failed(lost(&error))),
             Some(None) | None => {
                 lane.abandon();
+                self.core.note_silence(&node.address);
                 Err(failed(lost(&"the node does not answer")))
             }
         }

@@ -15,11 +15,12 @@ use unibus_proto::v1::{PublishRequest, PublishResponse};
 
 use crate::Error;
 use crate::core::{CallFuture, Core, Rpc};
+use crate::link::Watch;
 use crate::nodes::Node;
-use crate::platform::{Platform, timeout};
+use crate::platform::Platform;
 use crate::signin::Authorization;
 
-/// Time limit for opening a stream. A node does so without asking others; one that takes longer hangs.
+/// Time limit for opening a stream at a near node. It does so without asking others, so a slower one hangs.
 const OPEN_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The result of a request.
@@ -38,6 +39,7 @@ pub(super) struct Lane {
     pub generation: u64,
     /// Time from which on a stream with a fresh token should be used, as nodes check the token with each request.
     pub renew_at: Duration,
+    pub watch: Watch,
     /// Bounded by the windows of the publishers.
     requests: mpsc::UnboundedSender<PublishRequest>,
     routes: Arc<Mutex<Routes>>,
@@ -62,6 +64,16 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
+    /// Returns whether the client has never opened a stream.
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.lock().is_empty()
+    }
+
+    /// The open stream to a node.
+    pub(super) fn open_to(&self, address: &Arc<str>) -> Option<Lane> {
+        self.slot(address).try_lock().ok()?.clone().filter(Lane::is_usable)
+    }
+
     fn slot(&self, address: &Arc<str>) -> Slot {
         let mut slots = self.slots.lock();
         slots.entry(address.clone()).or_default().clone()
@@ -126,11 +138,12 @@ impl<P: Platform> Core<P> {
         let (generation, renew_at) = (authorization.generation, authorization.renew_at);
         let (requests, mut outgoing) = mpsc::unbounded_channel();
         let outgoing = stream::poll_fn(move |context| outgoing.poll_recv(context));
-        let rpc = Rpc { channel: node.channel.clone(), authorization };
+        let watch = node.link.watch();
+        let rpc = Rpc::new(&watch, authorization);
         let request = rpc.request(outgoing);
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.publish_stream(request).await });
-        let opened = timeout(&self.platform, self.config.answer_timeout.min(OPEN_PATIENCE), opening).await;
+        let opened = watch.until_silent(&self.platform, self.config.answer_timeout.min(OPEN_PATIENCE), opening).await;
         let answers = match opened {
             Some(Ok(answer)) => answer.into_inner(),
             Some(Err(status)) => return Err((generation, status.into())),
@@ -139,7 +152,7 @@ impl<P: Platform> Core<P> {
         let routes = Arc::<Mutex<Routes>>::default();
         let (used, unused) = mpsc::channel(1);
         self.platform.spawn(Box::pin(read(answers, routes.clone(), unused)));
-        Ok(Lane { node: node.address.clone(), generation, renew_at, requests, routes, _used: used })
+        Ok(Lane { node: node.address.clone(), generation, renew_at, watch, requests, routes, _used: used })
     }
 }
 

@@ -14,6 +14,7 @@ mod earlier;
 mod ephemeral;
 mod inbox;
 mod lane;
+mod lookup;
 mod message;
 mod resume;
 mod window;
@@ -84,6 +85,8 @@ impl Future for Receipt {
 pub struct PublisherBuilder<P: Platform> {
     client: Client<P>,
     room: RoomKey,
+    /// The room, if it was just looked up.
+    found: Option<Box<v1::Room>>,
     producer_id: Option<ProducerId>,
     kept: Option<Duration>,
     /// The earlier run to continue.
@@ -106,6 +109,7 @@ impl<P: Platform> Client<P> {
         PublisherBuilder {
             client,
             room,
+            found: None,
             producer_id: None,
             kept: None,
             resumes: None,
@@ -167,6 +171,12 @@ impl<P: Platform> PublisherBuilder<P> {
         self
     }
 
+    /// Uses a room that was just looked up, which saves a second lookup.
+    pub(crate) fn in_room(mut self, room: v1::Room) -> Self {
+        self.found = Some(Box::new(room));
+        self
+    }
+
     /// Returns whether the caller has chosen the producer, which may have published before.
     pub(crate) fn is_chosen(&self) -> bool {
         self.producer_id.is_some()
@@ -190,7 +200,10 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Looks up the room and starts the publisher.
     pub async fn open(self) -> Result<Publisher, Error> {
-        let room = self.client.room(self.room).await?;
+        let room = match self.found {
+            Some(room) => *room,
+            None => self.client.room_to_publish(self.room).await?,
+        };
         if self.ttl.is_some() {
             let step = format!("publish to {}", room.subject);
             if room.policy.is_some_and(|policy| !policy.persist) {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use unibus_proto::id::{GroupId, ProducerId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_QUESTION};
 use unibus_proto::v1;
@@ -12,8 +13,12 @@ use unibus_proto::v1::publish_outcome::Outcome as Became;
 
 use super::Publisher;
 use crate::core::{Core, unary};
+use crate::link::LONG_ROUND_TRIP;
 use crate::platform::Platform;
 use crate::{Client, Error, ErrorCode};
+
+/// Time for the tasks of a connection to write a small request to the socket.
+const WRITE_TIME: Duration = Duration::from_millis(3);
 
 /// Identifies a run of a publisher for a later one with the same messages: see
 /// [`PublisherBuilder::resume`](super::PublisherBuilder::resume). It is valid for a day after the run's last message,
@@ -68,13 +73,30 @@ impl<P: Platform> Client<P> {
     pub async fn release(&self, publisher: &Publisher) -> Result<(), Error> {
         self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
     }
+
+    /// Like [`release`](Self::release), but does not wait for the answer of a distant node.
+    pub(crate) async fn release_unconfirmed(&self, publisher: &Publisher) -> Result<(), Error> {
+        let core = &self.core;
+        let node = core.node(&core.leader_target(GroupId(publisher.room.shard))).await?;
+        let request = core.question(&publisher.room, publisher.producer_id(), PRODUCER_OPENING);
+        // An older node drops the request if the client has disconnected.
+        if node.link.reports_progress()
+            && node.link.round_trip() >= LONG_ROUND_TRIP
+            && let Some(lane) = core.lanes.open_to(&node.address)
+            && core.platform.now() < lane.renew_at
+            && lane.submit(request, &mpsc::unbounded_channel().0).is_ok()
+        {
+            core.platform.sleep(WRITE_TIME).await;
+            return Ok(());
+        }
+        self.release(publisher).await
+    }
 }
 
 impl<P: Platform> Core<P> {
-    /// The number of a producer's next message; 1 for an unknown producer. Nodes remember the producer for `kept`
-    /// from now on, or for as long as before if that is zero.
-    async fn next_number(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> Result<u64, Error> {
-        let request = v1::PublishRequest {
+    /// The request for a producer's next number, which stores nothing.
+    fn question(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> v1::PublishRequest {
+        v1::PublishRequest {
             room_id: room.room_id.clone(),
             producer_id: producer.to_bytes(),
             opened_ms: self.cluster_ms(),
@@ -82,7 +104,13 @@ impl<P: Platform> Core<P> {
             messages: vec![v1::OutgoingMessage::default()],
             kept_ms: kept.as_millis() as u64,
             ..v1::PublishRequest::default()
-        };
+        }
+    }
+
+    /// The number of a producer's next message; 1 for an unknown producer. Nodes remember the producer for `kept`
+    /// from now on, or for as long as before if that is zero.
+    async fn next_number(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> Result<u64, Error> {
+        let request = self.question(room, producer, kept);
         let answer = self.publish_once(&self.leader_target(GroupId(room.shard)), request).await?;
         let Some(Became::Reject(reject)) = answer.outcomes.into_iter().next().and_then(|became| became.outcome) else {
             return Err(Error::new(ErrorCode::VersionSkew, "publish: the node does not say which number comes next"));

@@ -11,10 +11,15 @@ use unibus_proto::v1::{OutgoingMessage, PublishResponse, Reject};
 
 use super::Ack;
 use super::inbox::{FlushThreshold, Push};
+use crate::flight::FlightLimit;
 use crate::{Error, ErrorCode, trace};
 
-/// Requests in flight at a time.
+/// Maximum number of requests in flight on a short path.
 const REQUESTS_MAX: usize = 8;
+/// Requests per round trip on a long path that need not be full: a message waits 3 % of the round trip on average.
+const PACED_REQUESTS: u32 = 16;
+/// Maximum number of requests in flight on a long path: the paced ones, and 8 MiB of full ones.
+const LONG_PATH_REQUESTS_MAX: usize = 48;
 /// Content from which on a second request is sent beside the first.
 const SECOND: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
 /// Round trip from which on the second request is sent at once, as waiting for an answer would be felt.
@@ -26,7 +31,7 @@ const STREAM_TIME: Duration = Duration::from_millis(1);
 /// Messages in that time that make a steady stream; fewer are each sent at once.
 const STREAM_MESSAGES: u128 = 4;
 
-/// The least content of another request, by the number in flight and the round trip. The first one leaves at once.
+/// The least content of another request on a short path, by the number in flight. The first one leaves at once.
 /// With a few messages, a second one to a near node would cost more than the time that it saves (Nagle, RFC 896).
 /// Further ones must be full, up to the limit of requests.
 fn enough(in_flight: usize, round_trip: Duration) -> FlushThreshold {
@@ -51,6 +56,9 @@ struct Slot {
 struct Sent {
     first: u64,
     count: u64,
+    bytes: usize,
+    /// Bytes in flight when it was sent, its own included.
+    bytes_in_flight: usize,
     /// Time at which it was sent.
     at: Duration,
     /// Time at which the one before it was sent.
@@ -103,6 +111,7 @@ pub(super) struct Window {
     /// Time of the last request.
     last_at: Duration,
     linger: Option<Linger>,
+    limit: FlightLimit,
 }
 
 /// The content that the next request waits for although none is in flight.
@@ -115,7 +124,17 @@ impl Window {
     /// Numbers messages from `first` on.
     pub fn new(first: u64) -> Self {
         let (slots, sent) = (VecDeque::new(), BTreeMap::new());
-        Self { first, next: first, stale: 0, slots, sent, round_trip: FAR, last_at: Duration::ZERO, linger: None }
+        Self {
+            first,
+            next: first,
+            stale: 0,
+            slots,
+            sent,
+            round_trip: FAR,
+            last_at: Duration::ZERO,
+            linger: None,
+            limit: FlightLimit::default(),
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -140,6 +159,10 @@ impl Window {
     /// Number of requests in flight whose messages are not sent again.
     pub fn in_flight(&self) -> usize {
         self.sent.values().filter(|sent| !sent.stale).count()
+    }
+
+    fn bytes_in_flight(&self) -> usize {
+        self.sent.values().filter(|sent| !sent.stale).map(|sent| sent.bytes).sum()
     }
 
     pub fn push(&mut self, push: Push) {
@@ -186,6 +209,21 @@ impl Window {
         self.linger.as_ref().map(|linger| linger.until)
     }
 
+    /// On a long path: the time from which on another request may leave however little it carries.
+    pub fn paced_until(&self) -> Option<Duration> {
+        self.limit.is_long_path().then(|| self.last_at + self.round_trip / PACED_REQUESTS)
+    }
+
+    /// The least content of a request that leaves now.
+    fn least(&self, now: Duration) -> FlushThreshold {
+        match (self.in_flight(), &self.linger, self.paced_until()) {
+            (0, Some(linger), _) if now < linger.until => linger.least,
+            (2..LONG_PATH_REQUESTS_MAX, _, Some(until)) if now < until => FURTHER,
+            (2..LONG_PATH_REQUESTS_MAX, _, Some(_)) => FlushThreshold::ANY,
+            (in_flight, ..) => enough(in_flight, self.round_trip),
+        }
+    }
+
     /// Stops waiting: no more messages will arrive soon.
     pub fn hurry(&mut self) {
         self.linger = None;
@@ -193,10 +231,7 @@ impl Window {
 
     /// The next request, or the content that it still lacks.
     pub fn batch(&mut self, now: Duration) -> Result<Batch, FlushThreshold> {
-        let least = match &self.linger {
-            Some(linger) if self.in_flight() == 0 && now < linger.until => linger.least,
-            _ => enough(self.in_flight(), self.round_trip),
-        };
+        let least = self.least(now);
         if least == FlushThreshold::NONE {
             return Err(least);
         }
@@ -207,6 +242,9 @@ impl Window {
                 messages: least.messages - messages,
                 bytes: least.bytes.saturating_sub(bytes),
             });
+        }
+        if self.in_flight() > 0 && self.bytes_in_flight() + bytes > self.limit.bytes() {
+            return Err(FlushThreshold::NONE);
         }
         let range = (start - self.first) as usize..(end - self.first) as usize;
         let traceparents = trace::together(self.slots.range(range.clone()).map(|slot| &slot.push.traceparent));
@@ -225,7 +263,12 @@ impl Window {
     pub fn note_sent(&mut self, tag: u64, batch_first: u64, count: usize, at: Duration) {
         let open = self.first_open();
         let since = std::mem::replace(&mut self.last_at, at);
-        self.sent.insert(tag, Sent { first: batch_first, count: count as u64, at, since, open, stale: false });
+        let start = (batch_first - self.first) as usize;
+        let bytes = self.slots.range(start..start + count).map(|slot| slot.push.size).sum();
+        let bytes_in_flight = self.bytes_in_flight() + bytes;
+        let count = count as u64;
+        self.sent
+            .insert(tag, Sent { first: batch_first, count, bytes, bytes_in_flight, at, since, open, stale: false });
     }
 
     /// Sends everything without an answer again, in order. Late answers count if they are final.
@@ -236,6 +279,7 @@ impl Window {
 
     /// Gives up the connection: no answer to its requests will arrive.
     pub fn lose_connection(&mut self) {
+        self.limit = FlightLimit::default();
         self.rewind();
         for sent in std::mem::take(&mut self.sent).into_values() {
             self.doubt(&sent);
@@ -261,6 +305,7 @@ impl Window {
             }
             return if sent.stale { Verdict::Go } else { self.fail(error) };
         }
+        self.limit.note_answer(sent.bytes_in_flight, self.round_trip);
         let mut verdict = Verdict::Go;
         for became in &response.outcomes {
             let numbers = became.first_number..became.first_number.saturating_add(u64::from(became.count));

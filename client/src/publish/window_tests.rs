@@ -204,3 +204,22 @@ fn a_loss_of_what_was_answered_is_said() {
     let lost = refused(u64::from(FULL) + 1, FULL, ErrorCode::OutOfOrder, 7);
     assert!(matches!(window.answer(2, &lost, NOW), Verdict::Fatal(_)));
 }
+
+#[test]
+fn on_a_long_path_a_message_waits_for_no_answer() {
+    let round_trip = Duration::from_millis(230);
+    let mut window = answered_after(round_trip);
+    let mut now = NOW + round_trip;
+    for tag in 1..=11 {
+        now += Duration::from_millis(20);
+        push(&mut window, 1);
+        let Ok(batch) = window.batch(now) else { panic!("message {tag} waits") };
+        window.note_sent(tag, batch.first, 1, now);
+    }
+
+    push(&mut window, 5);
+    assert!(window.batch(now).is_err(), "a burst shares a request");
+    let until = window.paced_until().expect("the path is long");
+    assert!(until < now + round_trip / 10);
+    assert_eq!(window.batch(until).ok().map(|batch| batch.messages.len()), Some(5));
+}

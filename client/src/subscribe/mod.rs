@@ -26,19 +26,20 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::subscribe_response::Item as Wire;
 use unibus_proto::v1::{SubscribeResponse, start_from};
+use unibus_proto::{progress, v1};
 
 pub(crate) use entry::messages;
 pub use item::{Item, Received, RosterChange};
 
 use crate::core::{CallFuture, Core, Rpc, unary};
 use crate::failover::Failover;
+use crate::link::{Watch, until};
 use crate::nodes::{Node, Seat, Target};
-use crate::platform::{Platform, timeout};
+use crate::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode};
 use track::{Queue, Track};
 
@@ -90,6 +91,8 @@ pub struct SubscribeOptions {
 struct Connection {
     stream: Streaming<SubscribeResponse>,
     node: Node,
+    watch: Watch,
+    reports_progress: bool,
     _seat: Seat,
     generation: u64,
 }
@@ -208,15 +211,32 @@ impl<P: Platform> Subscription<P> {
         self.connection.as_ref().map(|connection| &*connection.node.address)
     }
 
+    /// Returns whether a message has arrived in part.
+    pub(crate) fn is_downloading(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| connection.watch.is_downloading())
+    }
+
     async fn advance(&mut self, patience: Option<Duration>) -> Result<(), Error> {
         self.connect(patience).await?;
         let Some(connection) = &mut self.connection else { return Ok(()) };
-        let heard = timeout(&self.core.platform, self.core.config.silence_timeout, connection.stream.message()).await;
+        let Connection { stream, watch, reports_progress, node, .. } = connection;
+        let config = &self.core.config;
+        let begun = self.core.platform.now();
+        let ends = || {
+            let no_message_at = watch.no_data_at(begun, config.silence_timeout);
+            // Silence adds up over waits that the caller drops. Each leaves time to read what has arrived meanwhile.
+            let silent_at = watch.silent_at(Duration::ZERO, config.answer_timeout.max(2 * progress::STREAM_INTERVAL));
+            if *reports_progress { no_message_at.min(silent_at.max(begun + progress::INTERVAL)) } else { no_message_at }
+        };
+        let heard = until(&self.core.platform, ends, stream.message()).await;
         match heard {
             Some(Ok(Some(response))) => self.take(response),
             Some(Ok(None)) => self.ended().await,
             Some(Err(status)) => self.broken(status.into()).await,
-            None => self.broken(Error::new(ErrorCode::Unreachable, "subscription: the node is silent")).await,
+            None => {
+                self.core.note_silence(&node.address);
+                self.broken(Error::new(ErrorCode::Unreachable, "subscription: the node is silent")).await
+            }
         }
     }
 
@@ -361,16 +381,22 @@ impl<P: Platform> Subscription<P> {
         let authorization = self.core.authorization(node).await.map_err(|error| (0, error))?;
         let generation = authorization.generation;
         let seat = self.core.nodes().seat(&self.core.platform, node);
-        let rpc = Rpc { channel: seat.channel.clone(), authorization };
+        let watch = seat.link.watch();
+        let rpc = Rpc::new(&watch, authorization);
         let request = rpc.request(self.track.request(&self.filter, self.options.until_end));
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });
-        match timeout(&self.core.platform, self.core.config.attempt_timeout, opening).await {
+        match watch.until_silent(&self.core.platform, self.core.silence_limit(&node.link), opening).await {
             Some(Ok(answer)) => {
-                Ok(Connection { stream: answer.into_inner(), node: node.clone(), _seat: seat, generation })
+                let reports_progress = answer.metadata().contains_key(progress::HEADER);
+                let stream = answer.into_inner();
+                Ok(Connection { stream, node: node.clone(), watch, reports_progress, _seat: seat, generation })
             }
             Some(Err(status)) => Err((generation, status.into())),
-            None => Err((generation, Error::unreachable(&node.address, &"no answer to the subscription"))),
+            None => {
+                self.core.note_silence(&node.address);
+                Err((generation, Error::unreachable(&node.address, &"no answer to the subscription")))
+            }
         }
     }
 

@@ -416,3 +416,19 @@ async fn of_each_plaintext_room_it_is_asked_once_whether_it_is_encrypted() {
     }
     assert_eq!(cluster.lock().room_reads - before, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_draining_node_is_not_the_next_choice_when_another_fails() {
+    let cluster = Cluster::new();
+    let client = cluster.client().await;
+    cluster.lock().node(1).call_faults.push_back((ErrorCode::Draining, 0));
+    let filter = "ops.>".parse().unwrap();
+    let subscription = client.subscribe(&filter, Start::Earliest, SubscribeOptions::default()).await.unwrap();
+    assert_eq!(subscription.node(), Some("n2:1"));
+
+    // The node still answers some calls, and is named as a leader.
+    client.node_config(Some("n1")).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.lock().node(2).call_faults.push_back((ErrorCode::NotLeader, 1));
+    assert_ne!(client.who_am_i().await.unwrap().node_id, 1);
+}

@@ -681,6 +681,9 @@ pub struct ConsumerFetch {
     /// level 6 on.
     #[prost(message, optional, tag = "3")]
     pub keys: ::core::option::Option<EntryKeys>,
+    /// The id that the retries of this fetch share; 0 = none. Known from level 7 on.
+    #[prost(fixed64, tag = "4")]
+    pub fetch_id: u64,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -707,6 +710,9 @@ pub struct ConsumerAck {
     /// Why entries failed. Known from level 5 on.
     #[prost(message, repeated, tag = "3")]
     pub reasons: ::prost::alloc::vec::Vec<super::super::v1::FailureReason>,
+    /// The fetch whose entries are held for another `ack_wait_ms`; 0 = none. Known from level 7 on.
+    #[prost(fixed64, tag = "4")]
+    pub fetch_id: u64,
 }
 /// The answer to a command: the same on every replica.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -825,6 +831,12 @@ pub struct FetchReply {
     /// Log time until which they belong to the caller.
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
+    /// True if a delivery counts only once its arrival is confirmed.
+    #[prost(bool, tag = "3")]
+    pub confirm: bool,
+    /// For a fetch with an id: the consumer's `ack_wait_ms`.
+    #[prost(uint64, tag = "4")]
+    pub ack_wait_ms: u64,
 }
 /// Consecutive entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

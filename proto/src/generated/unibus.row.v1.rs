@@ -488,4 +488,10 @@ pub struct UnackedRun {
     /// Hash of the value that orders them; 0 = they are in no order.
     #[prost(fixed64, tag = "7")]
     pub key: u64,
+    /// The id of the fetch that holds them; 0 = none.
+    #[prost(fixed64, tag = "8")]
+    pub fetch_id: u64,
+    /// True if their latest delivery is not known to have arrived, and does not count if its time runs out.
+    #[prost(bool, tag = "9")]
+    pub unconfirmed: bool,
 }

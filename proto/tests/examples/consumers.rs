@@ -25,8 +25,18 @@ pub fn commands() -> Vec<Command> {
             ..log::ConsumerPut::default()
         }),
         Command::ConsumerRemove(log::ConsumerRemove { consumer: which() }),
-        Command::ConsumerFetch(log::ConsumerFetch { consumer: which(), count_max: 16, keys: None }),
-        Command::ConsumerAck(log::ConsumerAck { consumer: which(), settlements: vec![nak], reasons: vec![] }),
+        Command::ConsumerFetch(log::ConsumerFetch {
+            consumer: which(),
+            count_max: 16,
+            keys: None,
+            ..Default::default()
+        }),
+        Command::ConsumerAck(log::ConsumerAck {
+            consumer: which(),
+            settlements: vec![nak],
+            reasons: vec![],
+            ..Default::default()
+        }),
         Command::FeatureLevel(log::FeatureLevel { level: 2 }),
     ]
 }
@@ -60,7 +70,7 @@ pub fn replies() -> Vec<Reply> {
     let runs = vec![log::HandedOut { first_sequence: 4, count: 2, deliveries: 1 }];
     vec![
         Reply::Consumer(PutConsumerResponse { consumer: Some(consumer), created: true, moved_from: None }),
-        Reply::Fetched(log::FetchReply { runs, until_ms: AT }),
+        Reply::Fetched(log::FetchReply { runs, until_ms: AT, ..Default::default() }),
     ]
 }
 
@@ -100,7 +110,7 @@ pub fn reset() -> log::ConsumerPut {
 pub fn failed() -> log::ConsumerAck {
     let settlement = Settlement { first_sequence: 7, outcome: Outcome::Term.into(), ..Settlement::default() };
     let reasons = vec![FailureReason { sequence: 7, reason: "exit code 2".into() }];
-    log::ConsumerAck { consumer: which(), settlements: vec![settlement], reasons }
+    log::ConsumerAck { consumer: which(), settlements: vec![settlement], reasons, ..Default::default() }
 }
 
 /// A paused consumer that knows why a message is dead.
@@ -117,7 +127,7 @@ pub fn put_with_key() -> log::ConsumerPut {
 /// Fetches with the keys of the next entries.
 pub fn fetch_with_keys() -> log::ConsumerFetch {
     let keys = log::EntryKeys { header: "host".into(), first_sequence: 9, hashes: vec![7, 0, 8] };
-    log::ConsumerFetch { consumer: which(), count_max: 16, keys: Some(keys) }
+    log::ConsumerFetch { consumer: which(), count_max: 16, keys: Some(keys), ..Default::default() }
 }
 
 /// A consumer whose second message waits for the first, as both have the same key.

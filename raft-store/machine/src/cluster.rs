@@ -19,8 +19,8 @@ use crate::step::{CommandReply, Step, done};
 /// encrypted ephemeral rooms, and rooms that share their history. 4: the limit on a user's producers. 5: log
 /// time in doubt, producers that are remembered for less than a day, consumers that are changed in part or
 /// moved, rooms that are removed or purged. 6: consumers that keep an order by key,
-/// rooms that keep entries until they are acknowledged, messages with a time to live.
-pub const FEATURE_LEVEL: u32 = 6;
+/// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id.
+pub const FEATURE_LEVEL: u32 = 7;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.

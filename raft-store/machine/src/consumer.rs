@@ -6,6 +6,12 @@
 //! [`WAITING_MAX`] of them do not keep others from being handed out. Entries from before feature level 5 do
 //! not carry this flag ([`Settlement::waits`]); messages that they give back count as handed out until they
 //! are delivered again.
+//!
+//! The answer of a fetch may be lost. If the fetch has an id, a retry gets the same entries and the delivery counts
+//! once. If no retry comes, the time runs out, just as when a message crashes its worker. To tell the two apart, a
+//! redelivery or last delivery counts only once any settlement confirms its arrival. Other first deliveries always
+//! count, which saves nearly all messages a log entry. So lost answers cost a message at most one of its
+//! deliveries, and never the last.
 
 mod in_order;
 mod unacked;
@@ -190,21 +196,38 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
     let id = ConsumerId::of(fetch.consumer.as_ref())?;
     let room = id.room(step.rows)?;
     let mut cursor = Cursor::of(id.row(step.rows)?, step.now());
+    cursor.fetch_id = fetch.fetch_id;
+    let mut reply = FetchReply { until_ms: cursor.until_ms(), ..FetchReply::default() };
     if cursor.row.paused {
-        return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.until_ms(), runs: Vec::new() }));
+        return Ok(CommandReply::Fetched(reply));
     }
     let before = cursor.clone();
     cursor.forget_below(&room);
     let keys = fetch.keys.clone().unwrap_or_default();
     at_most(keys.hashes.len(), BATCH_MESSAGES_MAX, "keys")?;
-    let mut reply = FetchReply { until_ms: cursor.until_ms(), runs: Vec::new() };
-    let mut left = u64::from(fetch.count_max);
-    if cursor.turn_is_new() {
-        left -= cursor.hand_out_new(left, &room, &keys, &mut reply.runs);
+
+    let repeated = |run: &UnackedRun| HandedOut {
+        first_sequence: run.first_sequence,
+        count: run.count,
+        deliveries: run.deliveries,
+    };
+    reply.runs = cursor.held().filter(|run| run.due_ms > cursor.now).map(repeated).collect();
+    if reply.runs.is_empty() {
+        let mut left = u64::from(fetch.count_max);
+        if cursor.turn_is_new() {
+            left -= cursor.hand_out_new(left, &room, &keys, &mut reply.runs);
+        }
+        left = cursor.hand_out_again(left, &mut reply.runs);
+        cursor.hand_out_new(left, &room, &keys, &mut reply.runs);
+        reply.runs.sort_by_key(|run| run.first_sequence);
+    } else {
+        cursor.renew();
     }
-    left = cursor.hand_out_again(left, &mut reply.runs);
-    cursor.hand_out_new(left, &room, &keys, &mut reply.runs);
-    reply.runs.sort_by_key(|run| run.first_sequence);
+    if fetch.fetch_id != 0 {
+        reply.confirm = cursor.held().any(|run| run.unconfirmed);
+        reply.ack_wait_ms = cursor.settings.ack_wait_ms;
+    }
+
     if cursor != before {
         rows::put(step.rows, &id.key(), &cursor.into_row());
     }
@@ -218,6 +241,8 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
     let finished = finished_below(&row);
     let mut cursor = Cursor::of(row, step.now());
     at_most(ack.reasons.len(), BATCH_MESSAGES_MAX, "reasons")?;
+    cursor.fetch_id = ack.fetch_id;
+    cursor.renew();
     ack.settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
     ack.reasons.iter().for_each(|reason| cursor.note(reason));
     let row = cursor.into_row();
@@ -265,18 +290,37 @@ struct Cursor {
     settings: ConsumerSettings,
     unacked: Unacked,
     now: u64,
+    /// The fetch that the command belongs to; 0 = none.
+    fetch_id: u64,
 }
 
 impl Cursor {
     fn of(mut row: ConsumerRow, now: u64) -> Self {
         let unacked = Unacked::new(std::mem::take(&mut row.unacked));
-        Self { settings: row.settings.unwrap_or_default(), row, unacked, now }
+        Self { settings: row.settings.unwrap_or_default(), row, unacked, now, fetch_id: 0 }
     }
 
     fn into_row(mut self) -> ConsumerRow {
         let mut failures = std::mem::take(&mut self.row.failures);
         failures.retain(|failure| self.is_given_up(failure.sequence));
         ConsumerRow { unacked: self.unacked.into_runs(), failures, ..self.row }
+    }
+
+    fn holds(&self, run: &UnackedRun) -> bool {
+        self.fetch_id != 0 && run.fetch_id == self.fetch_id
+    }
+
+    /// The entries that the fetch was handed, and that were neither settled nor handed to another since.
+    fn held(&self) -> impl Iterator<Item = &UnackedRun> {
+        self.unacked.runs().iter().filter(|run| self.holds(run))
+    }
+
+    /// Restarts the time of the entries that the fetch holds.
+    fn renew(&mut self) {
+        for held in self.held().copied().collect::<Vec<_>>() {
+            self.unacked.take(held.first_sequence, end(&held));
+            self.unacked.put(UnackedRun { due_ms: self.until_ms(), ..held });
+        }
     }
 
     /// True if an entry is dead, or will be instead of its next delivery.
@@ -337,9 +381,11 @@ impl Cursor {
         let mut due = in_order::candidates(self.unacked.runs());
         due.retain(|run| run.due_ms <= self.now);
         for run in due {
+            let was_lost = (run.unconfirmed || self.holds(&run)) && !mutants::is(mutants::LOST_DELIVERY_COUNTED);
+            let deliveries = run.deliveries.saturating_sub(was_lost.into());
             if mutants::is(mutants::REDELIVERY_DROPPED) {
                 self.unacked.take(run.first_sequence, end(&run));
-            } else if run.deliveries >= self.settings.deliveries_max {
+            } else if deliveries >= self.settings.deliveries_max {
                 self.give_up(run.first_sequence, end(&run), run.waits);
             } else {
                 let room = if run.waits { self.free_hands() } else { u64::MAX };
@@ -347,7 +393,7 @@ impl Cursor {
                 if count > 0 {
                     left -= count;
                     self.unacked.take(run.first_sequence, run.first_sequence + count);
-                    self.hand_out(run.first_sequence, count, run.deliveries + 1, run.key, out);
+                    self.hand_out(run.first_sequence, count, deliveries + 1, run.key, out);
                 }
             }
         }
@@ -399,7 +445,18 @@ impl Cursor {
     /// Hands out entries that are in no run.
     fn hand_out(&mut self, first_sequence: u64, count: u64, deliveries: u32, key: u64, out: &mut Vec<HandedOut>) {
         let (count, due_ms) = (count as u32, self.until_ms());
-        let run = UnackedRun { first_sequence, count, deliveries, due_ms, key, ..UnackedRun::default() };
+        let fetch_id = self.fetch_id;
+        let unconfirmed = fetch_id != 0 && (deliveries > 1 || deliveries >= self.settings.deliveries_max);
+        let run = UnackedRun {
+            first_sequence,
+            count,
+            deliveries,
+            due_ms,
+            key,
+            fetch_id,
+            unconfirmed,
+            ..UnackedRun::default()
+        };
         self.unacked.put(run);
         match out.last_mut() {
             Some(last)
@@ -429,9 +486,10 @@ impl Cursor {
         Ok(())
     }
 
+    /// Changes entries, which then belong to no fetch any more.
     fn change(&mut self, from: u64, to: u64, change: impl Fn(&Self, UnackedRun) -> UnackedRun) {
         for run in self.unacked.take(from, to) {
-            let run = change(self, run);
+            let run = change(self, UnackedRun { fetch_id: 0, unconfirmed: false, ..run });
             self.unacked.put(run);
         }
     }
@@ -510,11 +568,14 @@ pub(crate) fn describe(name: &str, row: ConsumerRow) -> Consumer {
 
 /// The log time from which on a fetch finds something, as the room is now; `u64::MAX` if only a new
 /// entry can change that, or an end of the pause.
-pub(crate) fn ready_ms(row: ConsumerRow, room: &RoomRow) -> u64 {
+pub(crate) fn ready_ms(row: ConsumerRow, room: &RoomRow, fetch_id: u64, now: u64) -> u64 {
     if row.paused {
         return u64::MAX;
     }
-    let cursor = Cursor::of(row, 0);
+    let cursor = Cursor { fetch_id, ..Cursor::of(row, now) };
+    if cursor.held().any(|run| run.due_ms > now) {
+        return 0;
+    }
     let (has_new, has_free_hands) = (cursor.row.next_sequence < room.next_sequence, cursor.free_hands() > 0);
     if has_new && has_free_hands && cursor.takes_new() {
         return 0;

@@ -31,6 +31,9 @@ pub const ACK_FORGOTTEN: &str = "ack-forgotten";
 /// Makes a consumer drop entries that are due again instead of handing them out.
 pub const REDELIVERY_DROPPED: &str = "redelivery-dropped";
 
+/// Makes a consumer count a delivery whose answer was lost.
+pub const LOST_DELIVERY_COUNTED: &str = "lost-delivery-counted";
+
 /// Makes a consumer with a key hand out all messages at once.
 pub const KEY_IGNORED: &str = "key-ignored";
 

@@ -315,8 +315,13 @@ impl<R: Rows> Machine<R> {
     /// The log time from which a consumer has something to hand out, as the room is now (shard). 0 if it has
     /// now, `u64::MAX` if only a new entry can change that, `None` if there is no such consumer.
     pub fn consumer_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
+        self.fetch_ready_ms(room, user, name, 0)
+    }
+
+    /// Like [`consumer_ready_ms`](Self::consumer_ready_ms), for a fetch that may hold entries from an earlier attempt.
+    pub fn fetch_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName, fetch_id: u64) -> Option<u64> {
         let row = rows::get(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))?;
-        let due_ms = consumer::ready_ms(row, &self.room(room)?);
+        let due_ms = consumer::ready_ms(row, &self.room(room)?, fetch_id, self.log_time());
         Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 

@@ -218,7 +218,7 @@ impl<E: Env> Service<E> {
         let signatures = claims.signatures.iter().find(|signature| own(signature)).cloned().into_iter().collect();
         let mut claims = Signed { r#type: TokenClaims::TYPE.into(), payload: claims.payload.clone(), signatures };
         claims.add_signature::<TokenClaims>(parts.identity.cluster, &parts.sign_key);
-        Ok(SignInResponse { token: Some(Token { claims: Some(claims) }) })
+        Ok(SignInResponse { token: Some(Token { claims: Some(claims) }), topology: Some(self.topology()) })
     }
 
     fn challenges(&self) -> MutexGuard<'_, Challenges<E>> {

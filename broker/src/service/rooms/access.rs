@@ -1,6 +1,9 @@
 //! Access to rooms. Without the right to read, a room is not found, whether it exists or not. A refusal by the local
 //! replica is checked again after a read barrier.
 
+use std::pin::pin;
+
+use futures::future::maybe_done;
 use unibus_machine::RoomAccess;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
@@ -86,12 +89,28 @@ impl<E: Env> Service<E> {
     /// A room where the caller has any right, linearizable. Callers that may only publish have to find it too.
     pub(in crate::service) async fn visible_now(&self, caller: &Caller, wanted: &Wanted) -> Outcome<Access> {
         let (user, _) = caller.user()?;
-        self.shards().barrier(GroupId::META).await?;
         // An absent room takes the same steps as one that the caller may not read, so that not even the time tells
         // them apart.
+        let shard_of = |located: Option<(RoomId, GroupId)>| {
+            located.map_or_else(|| self.shards().place_room(wanted.stand_in()), |(_, shard)| shard)
+        };
+        let expected = self.locate(wanted);
+        let mut in_shard = pin!(maybe_done(self.shards().barrier(shard_of(expected))));
+        let mut in_meta = pin!(self.shards().barrier(GroupId::META));
+        tokio::select! {
+            biased;
+            confirmed = &mut in_meta => confirmed?,
+            () = &mut in_shard => in_meta.await?,
+        }
+
+        // If the directory was out of date, the barrier that ran beside it may be of another shard, or too early.
         let located = self.locate(wanted);
-        let shard = located.map_or_else(|| self.shards().place_room(wanted.stand_in()), |(_, shard)| shard);
-        self.shards().barrier(shard).await?;
+        if located == expected {
+            in_shard.as_mut().await;
+            in_shard.take_output().transpose()?;
+        } else {
+            self.shards().barrier(shard_of(located)).await?;
+        }
         self.visible_here(user, wanted).ok_or_else(|| self.gone(user, wanted))
     }
 

@@ -18,10 +18,9 @@ use unibus_proto::log::{
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
-    AckRequest, AckResponse, Consumer, Delivery, FailureReason, FetchRequest, FetchResponse, Latest,
-    ListConsumersRequest, ListConsumersResponse, ListDeadRequest, ListDeadResponse, PutConsumerRequest,
-    PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, RoomRef, Settlement, StoredMessage, delivery,
-    start_from::From,
+    AckRequest, AckResponse, Consumer, Delivery, FetchRequest, FetchResponse, Latest, ListConsumersRequest,
+    ListConsumersResponse, ListDeadRequest, ListDeadResponse, PutConsumerRequest, PutConsumerResponse,
+    RemoveConsumerRequest, RemoveConsumerResponse, RoomRef, Settlement, StoredMessage, delivery, start_from::From,
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
@@ -38,6 +37,10 @@ const CONSUMERS_LEVEL: u32 = 2;
 const WAITS_LEVEL: u32 = 5;
 /// Feature level that introduced consumers with a key.
 const KEYS_LEVEL: u32 = 6;
+/// Feature level that introduced fetches with an id.
+const FETCH_IDS_LEVEL: u32 = 7;
+/// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
+const STARVED_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
 const CLOCKS_APART: Duration = Duration::from_millis(50);
 /// Consumers examined at a time.
@@ -248,7 +251,9 @@ impl<E: Env> Service<E> {
 
     /// Hands out messages; waits for one if there is none.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
-        let FetchRequest { room, name, count_max, wait_ms } = request;
+        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max } = request;
+        let fetch_id = self.known_fetch_id(fetch_id);
+        let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
             let why = format!("count_max: found {count_max}, expected 1 to {BATCH_MESSAGES_MAX}");
             return Err(Failure::invalid(why));
@@ -260,17 +265,17 @@ impl<E: Env> Service<E> {
             self.shards().barrier(asked.access.shard).await?;
         }
         let mut looked_at = count_max as usize;
-        while self.until_ready(&asked, ends).await? {
+        while self.until_ready(&asked, fetch_id, ends).await? {
             let keys = self.next_keys(&asked.access, (&asked.user, &asked.name), looked_at).await?;
             // All of these may have to wait for others with the same key.
             looked_at = (2 * looked_at).min(BATCH_MESSAGES_MAX);
-            let fetch = ConsumerFetch { consumer: asked.reference(), count_max, keys };
+            let fetch = ConsumerFetch { consumer: asked.reference(), count_max, keys, fetch_id };
             let fetched = match self.shards().propose_and_see(asked.access.shard, Command::ConsumerFetch(fetch)).await?
             {
                 (_, Reply::Fetched(fetched)) => fetched,
                 (_, other) => return Err(unexpected("consumer fetch", &other)),
             };
-            let response = self.read_out(&asked, fetched).await?;
+            let response = self.read_out(&asked, fetched, bytes_max).await?;
             if !response.deliveries.is_empty() {
                 self.counters().delivered(response.deliveries.len());
                 return Ok(response);
@@ -279,19 +284,21 @@ impl<E: Env> Service<E> {
         Ok(FetchResponse::default())
     }
 
+    /// The id of a fetch for the log: none while an older node would ignore it.
+    fn known_fetch_id(&self, fetch_id: u64) -> u64 {
+        if self.shards().feature_level() >= FETCH_IDS_LEVEL { fetch_id } else { 0 }
+    }
+
     /// Settles messages that were handed out.
     pub async fn ack(&self, caller: &Caller, request: AckRequest) -> Outcome<AckResponse> {
         let asked = self.asked(caller, request.room.as_ref(), &request.name).await?;
-        self.tell_consumer(&asked, request.settlements, request.reasons).await?;
+        self.tell_consumer(&asked, request).await?;
         Ok(AckResponse {})
     }
 
-    async fn tell_consumer(
-        &self,
-        asked: &Asked,
-        mut settlements: Vec<Settlement>,
-        mut reasons: Vec<FailureReason>,
-    ) -> Outcome<()> {
+    async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<()> {
+        let AckRequest { mut settlements, mut reasons, fetch_id, .. } = request;
+        let fetch_id = self.known_fetch_id(fetch_id);
         let waits = self.shards().feature_level() >= WAITS_LEVEL;
         for settlement in &mut settlements {
             settlement.waits = waits;
@@ -303,17 +310,22 @@ impl<E: Env> Service<E> {
         if !waits {
             reasons.clear();
         }
-        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons };
+        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id };
         self.shards().propose(asked.access.shard, Command::ConsumerAck(ack)).await.map(drop)
     }
 
     /// Waits until there is something to hand out; returns false when the time is up first.
-    async fn until_ready(&self, Asked { access, user, name }: &Asked, ends: InstantOf<E>) -> Outcome<bool> {
+    async fn until_ready(
+        &self,
+        Asked { access, user, name }: &Asked,
+        fetch_id: u64,
+        ends: InstantOf<E>,
+    ) -> Outcome<bool> {
         let replica = self.shards().group(access.shard)?;
         let _waiter = replica.await_commits();
         loop {
             let applied = replica.applied_index();
-            let pause = match replica.view(|machine| machine.consumer_ready_ms(access.room, user, name)) {
+            let pause = match replica.view(|machine| machine.fetch_ready_ms(access.room, user, name, fetch_id)) {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
                 Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(access.shard))),
@@ -326,20 +338,23 @@ impl<E: Env> Service<E> {
             if left.is_zero() {
                 return Ok(false);
             }
-            replica.wait_applied(applied + 1, pause.min(left)).await.ok();
+            if let Some(why) = self.shards().starved() {
+                return Err(Failure::new(ErrorCode::Draining, format!("fetch: {why}")));
+            }
+            replica.wait_applied(applied + 1, pause.min(left).min(STARVED_CHECK)).await.ok();
         }
     }
 
     /// Reads the messages that were handed out. Entries that are no messages are settled here; messages that do not
     /// fit are given back.
-    async fn read_out(&self, asked: &Asked, fetched: FetchReply) -> Outcome<FetchResponse> {
-        let mut out = ReadOut::default();
+    async fn read_out(&self, asked: &Asked, fetched: FetchReply, bytes_max: usize) -> Outcome<FetchResponse> {
+        let mut out = ReadOut { bytes_max, ..ReadOut::default() };
         for run in &fetched.runs {
             self.read_run(&asked.access, run, &mut out).await?;
         }
         let ReadOut { chunk, deliveries, others, .. } = out;
         if !others.is_empty() {
-            self.tell_consumer(asked, others, Vec::new()).await?;
+            self.tell_consumer(asked, AckRequest { settlements: others, ..AckRequest::default() }).await?;
         }
         // The entries may lie behind a removal that this node has applied since.
         let wanted = Wanted::Id(asked.access.room);
@@ -348,13 +363,14 @@ impl<E: Env> Service<E> {
         if !deliveries.is_empty() {
             batch.push(chunk.finish());
         }
-        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms: fetched.until_ms })
+        let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
+        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms })
     }
 
     async fn read_run(&self, access: &Access, run: &HandedOut, out: &mut ReadOut) -> Outcome<()> {
         let (mut next, end) = (run.first_sequence, run.first_sequence + u64::from(run.count));
         while next < end && !out.is_full {
-            let (left, count) = (PAGE_BYTES_MAX.saturating_sub(out.chunk.bytes()).max(1), (end - next) as usize);
+            let (left, count) = (out.bytes_max.saturating_sub(out.chunk.bytes()).max(1), (end - next) as usize);
             let found = match self.read_timeline(access.shard, access.room, next, left, count).await {
                 Ok(found) => found,
                 // Retention removed the messages first; the next fetch counts them as missed.
@@ -412,6 +428,7 @@ struct ReadOut {
     deliveries: Vec<u32>,
     /// Entries that the service settles itself, and not the caller.
     others: Vec<Settlement>,
+    bytes_max: usize,
     is_full: bool,
 }
 
@@ -423,7 +440,7 @@ impl ReadOut {
             return Ok(true);
         }
         let bytes = self.chunk.bytes() + shown_bytes(&stored.bytes);
-        self.is_full = !self.deliveries.is_empty() && bytes > PAGE_BYTES_MAX;
+        self.is_full = !self.deliveries.is_empty() && bytes > self.bytes_max;
         if !self.is_full {
             self.chunk.push(&stored.bytes);
             self.deliveries.push(deliveries);

@@ -22,8 +22,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{
     ActorProof, AppendRosterRequest, AppendRosterResponse, CreateRoomRequest, CreateRoomResponse, GetRoomRequest,
     GetRoomResponse, ListMembersRequest, ListMembersResponse, ListRoomsRequest, ListRoomsResponse, PurgeRoomRequest,
-    PurgeRoomResponse, ReadRosterRequest, ReadRosterResponse, RoomMember, RoomPolicy, RosterEvent, RosterOp, Signed,
-    purge_room_request,
+    PurgeRoomResponse, ReadRosterRequest, ReadRosterResponse, Room, RoomMember, RoomPolicy, RosterEvent, RosterOp,
+    Signed, purge_room_request,
 };
 use unibus_raft_store::env::Env;
 
@@ -57,7 +57,13 @@ impl<E: Env> Service<E> {
 
     /// Returns one room.
     pub async fn get_room(&self, caller: &Caller, request: GetRoomRequest) -> Outcome<GetRoomResponse> {
-        let access = self.visible_now(caller, &Wanted::of(request.room.as_ref())?).await?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        if request.leader_only {
+            let access = self.visible_here(caller.user()?.0, &wanted).filter(|access| !Self::is_ephemeral(access));
+            let leader = access.map_or(0, |access| self.describe(&access).leader);
+            return Ok(GetRoomResponse { room: Some(Room { leader, ..Room::default() }) });
+        }
+        let access = self.visible_now(caller, &wanted).await?;
         Ok(GetRoomResponse { room: Some(self.describe(&access)) })
     }
 

@@ -101,7 +101,7 @@ async fn handles_and_subjects_with_path_tricks_are_refused_as_invalid() {
         let handle_too = !matches!(name, "a..b");
         let CreateRoomRequest { event, actor } = world.host.create_request(name);
         let requests = [
-            ("RoomService/GetRoom", GetRoomRequest { room }.encode_to_vec()),
+            ("RoomService/GetRoom", GetRoomRequest { room, ..Default::default() }.encode_to_vec()),
             ("RoomService/CreateRoom", CreateRoomRequest { event, actor }.encode_to_vec()),
             (
                 "MessageService/Subscribe",

@@ -200,7 +200,7 @@ impl World {
                 let creator = if object == "own" { actor } else { &self.host };
                 creator.create_request(&format!("made.{caller}.{object}")).encode_to_vec()
             }
-            "GetRoom" => GetRoomRequest { room }.encode_to_vec(),
+            "GetRoom" => GetRoomRequest { room, ..Default::default() }.encode_to_vec(),
             "ListRooms" => vec![],
             "ListMembers" => ListMembersRequest { room, ..ListMembersRequest::default() }.encode_to_vec(),
             "ReadRoster" => ReadRosterRequest { room, ..ReadRosterRequest::default() }.encode_to_vec(),
@@ -225,7 +225,7 @@ impl World {
             "ListConsumers" => ListConsumersRequest { room, of_all_users: false }.encode_to_vec(),
             "ListDead" => ListDeadRequest { room, name }.encode_to_vec(),
             "RemoveConsumer" => RemoveConsumerRequest { room, name }.encode_to_vec(),
-            "Fetch" => FetchRequest { room, name, count_max: 1, wait_ms: 0 }.encode_to_vec(),
+            "Fetch" => FetchRequest { room, name, count_max: 1, wait_ms: 0, ..Default::default() }.encode_to_vec(),
             "Ack" => AckRequest { room, name, ..AckRequest::default() }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }

@@ -123,7 +123,15 @@ impl<P: Platform> Sealer<P> {
     /// The room of a subject, if it is encrypted. A subject that stood for an encrypted room before must stand for
     /// the same one: otherwise a node could redirect secrets to another room.
     pub async fn resolve(&self, subject: &Subject) -> Result<Option<RoomId>, Error> {
-        let room = self.client.room(subject).await?;
+        self.resolve_as(subject, &self.client.room(subject).await?).await
+    }
+
+    /// Like [`resolve`](Self::resolve), for the room that a node has just named for the subject.
+    pub(crate) async fn resolve_as(
+        &self,
+        subject: &Subject,
+        room: &unibus_proto::v1::Room,
+    ) -> Result<Option<RoomId>, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);

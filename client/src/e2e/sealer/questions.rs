@@ -27,6 +27,8 @@ const ASK_AGAIN: Duration = Duration::from_secs(3600);
 const WAITING_MAX: usize = 256;
 /// Longest time that a reader waits for its request to be accepted.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// Calls that a request may take; a round trip is added to that time for each.
+const CALLS: u32 = 5;
 /// Requests answered before the next messages are sealed.
 const ANSWERS: usize = 16;
 
@@ -64,7 +66,8 @@ impl<P: Platform> Sealer<P> {
         }
         // Reading goes on if the sender cannot be asked: a cluster without a majority takes no letters.
         let asking = Box::pin(self.ask_owner(state, message, session_id));
-        if let Either::Left((Err(error), _)) = select(asking, self.client.core.platform.sleep(PATIENCE)).await {
+        let patience = PATIENCE + CALLS * self.client.core.nodes().round_trip();
+        if let Either::Left((Err(error), _)) = select(asking, self.client.core.platform.sleep(patience)).await {
             tracing::debug!(user = &*message.user, code = %error.code, "a sender is not asked for a key");
         }
         Ok(Refusal::KeyPending)

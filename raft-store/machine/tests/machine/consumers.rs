@@ -44,7 +44,7 @@ fn put(user: &str, name: &str, settings: ConsumerSettings) -> Command {
 }
 
 fn fetch_of(user: &str, count_max: u32) -> Command {
-    Command::ConsumerFetch(ConsumerFetch { consumer: which(user, "work"), count_max, keys: None })
+    Command::ConsumerFetch(ConsumerFetch { consumer: which(user, "work"), count_max, keys: None, ..Default::default() })
 }
 
 /// Fetches entries. Returns their sequences, each with its number of deliveries.
@@ -55,7 +55,15 @@ fn fetch(log: &mut Log, count_max: u32) -> Vec<(u64, u32)> {
 /// Fetches from a consumer with a key, where `keys` are those of the entries from 1 on.
 fn fetch_in_order(log: &mut Log, count_max: u32, keys: &[u64]) -> Vec<(u64, u32)> {
     let keys = Some(EntryKeys { header: "host".into(), first_sequence: 1, hashes: keys.to_vec() });
-    handed_out(log, Command::ConsumerFetch(ConsumerFetch { consumer: which("alice", "work"), count_max, keys }))
+    handed_out(
+        log,
+        Command::ConsumerFetch(ConsumerFetch {
+            consumer: which("alice", "work"),
+            count_max,
+            keys,
+            ..Default::default()
+        }),
+    )
 }
 
 fn handed_out(log: &mut Log, fetch: Command) -> Vec<(u64, u32)> {
@@ -77,7 +85,12 @@ fn settle_waiting(log: &mut Log, first_sequence: u64, count: u32, outcome: Outco
 }
 
 fn tell(log: &mut Log, settlement: Settlement) {
-    let ack = ConsumerAck { consumer: which("alice", "work"), settlements: vec![settlement], reasons: vec![] };
+    let ack = ConsumerAck {
+        consumer: which("alice", "work"),
+        settlements: vec![settlement],
+        reasons: vec![],
+        ..Default::default()
+    };
     assert!(matches!(log.answer(Command::ConsumerAck(ack)), CommandReply::Done(_)));
 }
 
@@ -461,7 +474,12 @@ fn a_reset_begins_anew_and_keeps_what_is_dead_with_its_reason() {
     let failed = |outcome: Outcome, sequence, reason: &str| {
         let settlement = Settlement { first_sequence: sequence, outcome: outcome.into(), ..Settlement::default() };
         let reasons = vec![FailureReason { sequence, reason: reason.into() }];
-        Command::ConsumerAck(ConsumerAck { consumer: which("alice", "work"), settlements: vec![settlement], reasons })
+        Command::ConsumerAck(ConsumerAck {
+            consumer: which("alice", "work"),
+            settlements: vec![settlement],
+            reasons,
+            ..Default::default()
+        })
     };
     log.apply(failed(Outcome::Term, 1, "exit code 2"));
     log.apply(failed(Outcome::Nak, 2, "it may still work"));
@@ -553,7 +571,15 @@ fn one_key_holds_up_others_only_when_a_thousand_of_it_wait() {
     };
     let fetch = |log: &mut Log, key| {
         let keys = keys(log, key);
-        handed_out(log, Command::ConsumerFetch(ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys }))
+        handed_out(
+            log,
+            Command::ConsumerFetch(ConsumerFetch {
+                consumer: which("alice", "work"),
+                count_max: 2,
+                keys,
+                ..Default::default()
+            }),
+        )
     };
     assert_eq!(fetch(&mut log, 7), [(1, 1)]);
     while ready_ms(&log) == 0 {
@@ -581,4 +607,64 @@ fn the_key_of_a_consumer_never_changes() {
     log.apply(put("alice", "plain", ConsumerSettings::default()));
     assert_eq!(log.refused(with_key("plain", "host")).code, "INVALID");
     assert_eq!(log.refused(with_key("long", &"x".repeat(129))).code, "INVALID");
+}
+
+/// A shard with three messages, and a consumer that delivers each at most `deliveries_max` times.
+fn with_deliveries_max(deliveries_max: u32) -> Log {
+    let mut log = shard(&Person::new("alice"), 3);
+    log.apply(put("alice", "work", ConsumerSettings { deliveries_max, ..ConsumerSettings::default() }));
+    log
+}
+
+fn fetch_with_id(log: &mut Log, fetch_id: u64) -> Vec<(u64, u32)> {
+    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys: None, fetch_id };
+    handed_out(log, Command::ConsumerFetch(fetch))
+}
+
+fn renew(log: &mut Log, fetch_id: u64) {
+    let consumer = which("alice", "work");
+    log.apply(Command::ConsumerAck(ConsumerAck { consumer, fetch_id, ..ConsumerAck::default() }));
+}
+
+#[test]
+fn a_retried_fetch_gets_the_same_messages_and_counts_once() {
+    let mut log = with_deliveries_max(3);
+    for pause_ms in [0, 1, WAIT_MS] {
+        log.at_ms += pause_ms;
+        assert_eq!(fetch_with_id(&mut log, 7), [(1, 1), (2, 1)]);
+    }
+    assert_eq!(fetch_with_id(&mut log, 8), [(3, 1)]);
+    settle(&mut log, 1, 1, Outcome::Ack);
+    assert_eq!(fetch_with_id(&mut log, 7), [(2, 1)]);
+}
+
+#[test]
+fn only_a_delivery_that_arrived_makes_a_dead_letter() {
+    for deliveries_max in [1, 2] {
+        let mut log = with_deliveries_max(deliveries_max);
+        for fetch_id in 1..10 {
+            fetch_with_id(&mut log, fetch_id);
+            renew(&mut log, fetch_id);
+            log.at_ms += WAIT_MS;
+        }
+        assert_eq!(fetch_with_id(&mut log, 10), [(1, deliveries_max), (2, deliveries_max)]);
+        assert_eq!(consumer(&log).dead, 0);
+
+        // The answer arrives, and its worker crashes.
+        settle(&mut log, 1, 2, Outcome::InProgress);
+        log.at_ms += WAIT_MS;
+        assert_eq!(fetch_with_id(&mut log, 11), [(3, 1)]);
+        assert_eq!(consumer(&log).dead, 2);
+    }
+}
+
+#[test]
+fn a_renewal_keeps_the_messages_of_its_own_fetch_only() {
+    let mut log = with_deliveries_max(3);
+    fetch_with_id(&mut log, 7);
+    fetch_with_id(&mut log, 8);
+    log.at_ms += WAIT_MS - 1;
+    renew(&mut log, 7);
+    log.at_ms += 1;
+    assert_eq!(fetch(&mut log, 9), [(3, 2)]);
 }

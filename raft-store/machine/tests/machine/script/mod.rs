@@ -276,14 +276,24 @@ impl Story {
             "consumer-remove" => Command::ConsumerRemove(ConsumerRemove { consumer: consumer(words) }),
             "fetch" => {
                 let count_max = words.number("count").unwrap() as u32;
-                Command::ConsumerFetch(ConsumerFetch { consumer: consumer(words), count_max, keys: None })
+                Command::ConsumerFetch(ConsumerFetch {
+                    consumer: consumer(words),
+                    count_max,
+                    keys: None,
+                    ..Default::default()
+                })
             }
             "ack" | "give-up" => {
                 let outcome = if name == "ack" { Outcome::Ack } else { Outcome::Term }.into();
                 let (first_sequence, count) =
                     (words.number("first").unwrap(), words.number("count").unwrap_or(1) as u32);
                 let settlements = vec![Settlement { first_sequence, count, outcome, ..Settlement::default() }];
-                Command::ConsumerAck(ConsumerAck { consumer: consumer(words), settlements, reasons: vec![] })
+                Command::ConsumerAck(ConsumerAck {
+                    consumer: consumer(words),
+                    settlements,
+                    reasons: vec![],
+                    ..Default::default()
+                })
             }
             "create" => Command::RoomCreate(self.create(words)),
             "roster" => Command::RosterAppend(self.roster(words)),
