@@ -19,7 +19,7 @@ use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes};
 use crate::parse::MessagePlace;
 use crate::reader::{self, Reader};
-use crate::session::{During, Session, sealer, seals};
+use crate::session::{During, Session, publisher, sealer};
 use crate::stop::interrupted;
 
 /// Bytes read from a file at a time.
@@ -63,7 +63,7 @@ async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>
         }
         (Box::new(file), Some(metadata.len()))
     };
-    let seals = seals(client, subject).await?;
+    let publisher = publisher(client, subject, |publisher| publisher).await?;
     let mut writer = client.write_blob(subject, &name).await.during(&step)?;
     let (mut bar, mut buffer) = (Bar::new(size, out), vec![0; READ_BYTES]);
     loop {
@@ -75,12 +75,7 @@ async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>
         bar.add(read);
     }
     let blob = writer.finish().await.during(&step)?;
-    let publisher = client.publisher(subject).open().await.during(&step)?;
-    let answers = seals.enqueue(&publisher, vec![Message::of_blob(&blob)]).await.during(&step)?;
-    let mut sequence = 0;
-    for answer in answers {
-        sequence = answer.await.during(&step)?.sequence.0;
-    }
+    let sequence = publisher.send(Message::of_blob(&blob)).await.during(&step)?.sequence.0;
     bar.end();
     told(&MessagePlace { subject: subject.clone(), sequence }, &blob, None, out)
 }

@@ -20,6 +20,8 @@ use super::problem::Problem;
 
 /// Longest time for receiving a body.
 const BODY_PATIENCE: Duration = Duration::from_secs(30);
+/// A body that arrives at this rate, half of 1 Mbit/s, is never late. A slower one would hold its memory for too long.
+const BODY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Longest wait of a body for memory that others use.
 const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
 /// Bodies that are in memory at a time, in KiB.
@@ -150,24 +152,25 @@ impl Memory {
             let message = "the gate has its memory full of other bodies; nothing was read";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message));
         };
-        let reading = async {
-            let mut bytes = BytesMut::with_capacity(told.unwrap_or(0));
-            while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|error| Problem::invalid(format!("the body broke off: {error}")))?;
-                let Ok(data) = frame.into_data() else { continue };
-                if bytes.len() + data.len() > bytes_max {
-                    return Err(too_large("more".into()));
-                }
-                bytes.extend_from_slice(&data);
+        let begun = tokio::time::Instant::now();
+        let mut bytes = BytesMut::with_capacity(told.unwrap_or(0));
+        loop {
+            let allowed = BODY_PATIENCE + Duration::from_secs(bytes.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
+            let late = |_| {
+                let message = format!("the body did not come within {} s; nothing was stored", allowed.as_secs());
+                Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
+            };
+            let Some(frame) = tokio::time::timeout_at(begun + allowed, body.frame()).await.map_err(late)? else {
+                break;
+            };
+            let frame = frame.map_err(|error| Problem::invalid(format!("the body broke off: {error}")))?;
+            let Ok(data) = frame.into_data() else { continue };
+            if bytes.len() + data.len() > bytes_max {
+                return Err(too_large("more".into()));
             }
-            Ok(bytes.freeze())
-        };
-        let late = || {
-            let message = format!("the body did not come within {} s; nothing was stored", BODY_PATIENCE.as_secs());
-            Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
-        };
-        let bytes = tokio::time::timeout(BODY_PATIENCE, reading).await.map_err(|_| late())??;
-        Ok(Held { bytes, _memory: memory })
+            bytes.extend_from_slice(&data);
+        }
+        Ok(Held { bytes: bytes.freeze(), _memory: memory })
     }
 }
 

@@ -65,7 +65,7 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let ended = report.end(args, out).map_err(|failure| failure.during(step));
     if is_done && publisher.room().policy.is_some_and(|policy| policy.persist) {
         // The state of this run is no longer needed.
-        let _ = tokio::time::timeout(RELEASE_PATIENCE, publisher.release()).await;
+        let _ = tokio::time::timeout(RELEASE_PATIENCE, publisher.release_unconfirmed()).await;
     }
     ended
 }
