@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Consumer, Error, Start};
+use unibus_client::{Client, Consumer, Error, Start};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{ConsumerSettings, delivery};
 
+use super::lost_answers::LossyWorker;
 use super::workload::Load;
 use crate::history::record::Recorder;
 use crate::invariants::Violation;
@@ -16,10 +17,13 @@ use crate::plan::Plan;
 use crate::run::{Run, liveness};
 use crate::sim::executor::Domain;
 use crate::sim::grpc::SimPlatform;
+use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
 const WORKERS: u64 = 3;
+/// Client number of the worker that loses answers; no other client has it.
+const LOSSY_CLIENT: u64 = 390;
 const SETTINGS: ConsumerSettings =
     ConsumerSettings { ack_wait_ms: 1_000, deliveries_max: 1_000, unacked_max: 64, retry_ms: 100 };
 /// Longest time in which a healed cluster works off the backlog. The clock of a new leader may be a minute behind that
@@ -59,13 +63,20 @@ async fn work(load: Load, consumer: Consumer<SimPlatform>, mut random: Random) {
 impl Run {
     /// Creates the consumer and starts the workers that share it.
     pub(crate) async fn start_consumers(&self, plan: &Plan, room: RoomId) -> Result<(), Violation> {
-        let made = self.client().await.put_consumer(room, &name(), SETTINGS, Start::Earliest).await;
+        let client = self.client().await;
+        let made = client.put_consumer(room, &name(), SETTINGS, Start::Earliest).await;
         made.map_err(|error| liveness(format!("the consumer is not made: {error}")))?;
         for worker in 0..WORKERS {
             let consumer = self.client().await.consumer(room, name());
             let random = Random::stream(plan.seed, "consumer", worker);
             let _detached = self.handle.spawn_in(Domain::HARNESS, work(self.load().clone(), consumer, random));
         }
+
+        let liar = Liar::new(self.platform(LOSSY_CLIENT));
+        let client = Client::unconnected(liar.clone(), self.load().config(), client.identity().clone());
+        let random = Random::stream(plan.seed, "lost answers", 0);
+        let worker = LossyWorker { load: self.load().clone(), liar, client, random };
+        let _detached = self.handle.spawn_in(Domain::HARNESS, worker.run());
         Ok(())
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod fence;
 pub(crate) mod in_order;
 pub(crate) mod keys;
 pub(crate) mod log_time;
+mod lost_answers;
 pub(crate) mod registers;
 pub(crate) mod removals;
 pub(crate) mod stolen;

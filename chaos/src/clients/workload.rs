@@ -40,7 +40,7 @@ pub struct Load {
 }
 
 impl Load {
-    fn config(&self) -> ClientConfig {
+    pub(super) fn config(&self) -> ClientConfig {
         ClientConfig { cluster_id: Some(self.cluster), ..ClientConfig::new(self.addresses.clone()) }.patience(PATIENCE)
     }
 

@@ -137,6 +137,8 @@ pub struct History {
     pub ack_begun: BTreeSet<u64>,
     /// Sequences whose acknowledgement was answered, with the time of the answer.
     pub work_done: Vec<(u64, u64)>,
+    /// Dead letters that never reached the worker that loses answers.
+    pub(crate) dead_unseen: BTreeSet<u64>,
     /// Clients' writes and reads of everything but messages.
     pub registers: registers::Registers,
     /// Messages that expired by age, and the state of the clocks.

@@ -8,8 +8,12 @@ use crate::history::History;
 
 pub(crate) const INVARIANT: &str = "I5 a consumer hands out each message until it is acknowledged";
 
-/// Fails if a message was already done when a client asked and still got it.
+/// Fails if a message was already done when a client asked and still got it, or is dead and reached no worker.
 pub fn check(history: &History) -> Result<(), Violation> {
+    if let Some(sequence) = history.dead_unseen.first() {
+        let what = format!("sequence {sequence} is a dead letter, and no answer with it has arrived");
+        return Err(Violation { invariant: INVARIANT, what });
+    }
     let done: BTreeMap<u64, u64> = history.work_done.iter().copied().collect();
     let again = history.work.iter().find(|given| done.get(&given.sequence).is_some_and(|&done| done < given.asked));
     again.map_or(Ok(()), |given| {
