@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use tonic::{Response, Status};
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
 
 use super::Consumer;
-use crate::Error;
 use crate::core::{CallFuture, Rpc};
 use crate::link::{LONG_ROUND_TRIP, Link};
 use crate::nodes::Target;
 use crate::platform::Platform;
+use crate::{Error, ErrorCode};
 
 /// Download time that an answer is sized for: long against a round trip, short against the default ack wait.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
@@ -38,15 +39,24 @@ impl<P: Platform> Consumer<P> {
         };
         let interval = Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT);
         let was_slow = Arc::new(AtomicBool::new(false));
+        let wait_ends =
+            (request.wait_ms > 0).then(|| self.core.platform.now() + Duration::from_millis(request.wait_ms));
         let attempt = |rpc: Rpc| -> CallFuture<_> {
             let request = rpc.request(v1::FetchRequest { bytes_max: bytes_max(rpc.watch.link()), ..request.clone() });
             let mut client =
                 ConsumerServiceClient::new(rpc.channel.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
             let renewals = renew(self.core.platform.clone(), rpc, renewal.clone(), interval, was_slow.clone());
+            let platform = self.core.platform.clone();
+            // During an outage every node sends a waiting fetch away. The wait then ends without messages.
+            let or_empty = move |status: Status| {
+                let is_over = wait_ends.is_some_and(|ends| platform.now() >= ends);
+                let is_sent_away = Error::from_status(&status).code == ErrorCode::Draining;
+                if is_over && is_sent_away { Ok(Response::new(v1::FetchResponse::default())) } else { Err(status) }
+            };
             Box::pin(async move {
                 tokio::select! {
                     biased;
-                    answer = client.fetch(request) => answer,
+                    answer = client.fetch(request) => answer.or_else(or_empty),
                     never = renewals => match never {},
                 }
             })

@@ -40,7 +40,7 @@ const KEYS_LEVEL: u32 = 6;
 /// Feature level that introduced fetches with an id.
 const FETCH_IDS_LEVEL: u32 = 7;
 /// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
-const STARVED_CHECK: Duration = Duration::from_millis(500);
+const STALENESS_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
 const CLOCKS_APART: Duration = Duration::from_millis(50);
 /// Consumers examined at a time.
@@ -338,10 +338,11 @@ impl<E: Env> Service<E> {
             if left.is_zero() {
                 return Ok(false);
             }
-            if let Some(why) = self.shards().starved() {
-                return Err(Failure::new(ErrorCode::Draining, format!("fetch: {why}")));
+            // Callers without fetch ids expect empty answers during an outage, and may exit on an error.
+            if fetch_id != 0 {
+                self.shards().check_current("fetch", |group| group == access.shard)?;
             }
-            replica.wait_applied(applied + 1, pause.min(left).min(STARVED_CHECK)).await.ok();
+            replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK)).await.ok();
         }
     }
 
