@@ -60,7 +60,7 @@ impl Again {
         }
         let is_short = |word: &&String| word.len() < 80;
         let words = self.0.iter().filter(is_short).map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
-        format!("the same command, with the long words left out here: unibusctl {words}")
+        format!("the same command (long arguments are omitted here): unibusctl {words}")
     }
 }
 

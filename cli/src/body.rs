@@ -32,8 +32,7 @@ fn check(body: Vec<u8>) -> Result<Vec<u8>> {
     if body.len() <= BODY_BYTES_MAX {
         return Ok(body);
     }
-    let found = if body.len() == BODY_BYTES_MAX + 1 { "more than ".into() } else { format!("{} of ", body.len()) };
-    let message = format!("the message has {found}{BODY_BYTES_MAX} bytes that are allowed");
+    let message = format!("the message exceeds the {} MiB limit", BODY_BYTES_MAX >> 20);
     Err(Failure::of_code(ErrorCode::Invalid, message).remedy("unibusctl blob put SUBJECT FILE takes any size"))
 }
 

@@ -218,7 +218,7 @@ const LOOK_FIRST: &str =
 fn remedy(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
         ErrorCode::Unauthenticated => {
-            "unibusctl profile show names the identity that signs in; an admin sees with `unibusctl user list` whether it may"
+            "unibusctl profile show names the identity that signs in; an admin sees with `unibusctl user list` whether that user is active"
         }
         ErrorCode::Forbidden => {
             "unibusctl profile show names who signs in; an admin of the room (room member role) or of the cluster (user role, \
@@ -230,7 +230,7 @@ fn remedy(code: ErrorCode) -> Option<&'static str> {
         }
         ErrorCode::UserNotFound => "unibusctl user list",
         ErrorCode::ConsumerNotFound => "unibusctl consumer list SUBJECT",
-        ErrorCode::DeviceNotFound => "unibusctl device list, on another device of the same user, shows which there are",
+        ErrorCode::DeviceNotFound => "unibusctl device list, on another device of the same user, lists the devices",
         ErrorCode::NoLeader | ErrorCode::NotLeader => {
             "unibusctl status shows what the cluster waits for; then run the same command again"
         }

@@ -45,7 +45,7 @@ pub fn new(identity: &Path) -> Result<Zeroizing<String>> {
         let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
         let (first, second) = (ask("new passphrase: ")?, ask("again: ")?);
         if first != second {
-            return Err(Failure::local(format!("{step}: the two are not the same; nothing was changed")));
+            return Err(Failure::local(format!("{step}: the passphrases do not match; nothing was changed")));
         }
         first
     } else {

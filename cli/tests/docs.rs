@@ -89,6 +89,28 @@ fn the_index_links_to_every_page() {
 }
 
 #[test]
+fn code_and_scripts_name_pages_that_exist() {
+    // Listed by name: a checkout may also hold the data of a `dev` cluster.
+    let folders = [".ci", "broker", "chaos", "cli", "client", "deploy", "docs", "proto", "raft-store"];
+    let sources = folders.into_iter().flat_map(|folder| files(&root().join(folder), ""));
+    let mut count = 0;
+    let mut missing = Vec::new();
+    for file in sources.chain([root().join("Cargo.toml"), root().join("CONTRIBUTING.md")]) {
+        let Ok(text) = String::from_utf8(fs::read(&file).unwrap()) else { continue };
+        for (start, _) in text.match_indices("docs/") {
+            let word = text[start..].split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c)).next().unwrap();
+            let path = word.trim_end_matches('.');
+            count += 1;
+            if path.ends_with(".md") && !root().join(path).exists() {
+                missing.push(format!("{}: {path}", file.display()));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "named and not there: {missing:#?}");
+    assert!(count > 20, "found only {count} paths");
+}
+
+#[test]
 fn the_security_page_names_tests_that_exist() {
     let code: String = files(root(), ".rs").iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = fs::read_to_string(root().join("docs/SECURITY.md")).unwrap();

@@ -60,7 +60,7 @@ impl Parts {
         let (number, nonce) = (self.next, self.nonce(is_last)?);
         self.sum.update(sealed);
         let opened = self.cipher.decrypt(&nonce, sealed);
-        opened.map(Bytes::from).map_err(|_| altered(&format!("part {number} was altered, or is another one")))
+        opened.map(Bytes::from).map_err(|_| altered(&format!("part {number} was altered or replaced")))
     }
 }
 

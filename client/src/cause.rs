@@ -10,7 +10,7 @@ const UNKNOWN_AUTHORITY: &str = "its certificate is not from the certificate aut
                                  give the client CA of this cluster";
 
 /// The cause for a certificate that is not valid at this machine's time.
-const WRONG_TIME: &str = "its certificate does not hold at the time that this machine's clock shows";
+const WRONG_TIME: &str = "its certificate is expired or not yet valid by this machine's clock";
 
 const NO_TLS: &str = "what answers there does not speak TLS; is it the client port of a node?";
 

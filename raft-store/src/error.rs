@@ -91,7 +91,7 @@ pub enum Barred {
     /// The other nodes went on without entries that this node has committed.
     #[error(
         "conflict: node {with} has committed other entries than this node in {}. Nothing was changed here, and this node \
-         takes no part. One of the two must be given up: choose as described in docs/OPERATING.md, \"Two histories\"; copy this \
+         takes no part. One of the two must be given up: choose as described in docs/operating/failures.md, \"Two histories\"; copy this \
          directory before",
         Stretches(groups)
     )]

@@ -66,7 +66,7 @@ pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
     gauge(&mut registry, "disk_used_bytes", "Bytes of the data directory", signed(status.disk_used_bytes));
     gauge(&mut registry, "disk_free_bytes", "Bytes that can still be written", signed(status.disk_free_bytes));
     let full = i64::from(!status.disk_full.is_empty());
-    gauge(&mut registry, "disk_full", "1 when the node takes no new messages for want of disk space", full);
+    gauge(&mut registry, "disk_full", "1 when the node takes no new messages because its disk is full", full);
     seconds(&mut registry, "fsync_seconds", "Duration of the last fsync of the log", status.last_fsync_us, 1e6);
     seconds(&mut registry, "uptime_seconds", "Time since the process started", status.uptime_ms, 1e3);
     counter(&mut registry, "wal_rounds", "Writes of the log, each with one fsync", sample.wal_rounds_total);
@@ -80,7 +80,7 @@ pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
     if let Some(days) = sample.disk_days_left {
         let gauge = Floats::default();
         gauge.set(days);
-        let help = "Days until the node takes no new messages, if its disk fills up as in the last day";
+        let help = "Estimated days until the disk is full, from the last 24 hours";
         registry.register("disk_days_left", help, gauge);
     }
     let level = i64::from(status.feature_level);
@@ -140,17 +140,16 @@ fn groups(registry: &mut Registry, status: &NodeStatus) {
         stale.get_or_create(&labels).set(per(replica.stale_ms, 1e3));
         ahead.get_or_create(&labels).set(per(replica.log_time_ahead_ms, 1e3));
     }
-    registry.register("group_leader", "The leader that this node hears, 0 when none", leader);
+    registry.register("group_leader", "Node id of the group's leader, or 0 if this node knows of none", leader);
     registry.register("group_term", "Raft term", term);
     registry.register("group_last_index", "Last entry of the log", last);
     registry.register("group_committed_index", "Last committed entry", committed);
     registry.register("group_applied_index", "Last applied entry", applied);
     registry.register("group_snapshot_index", "Entry of the last snapshot", snapshot);
     registry.register("group_rooms", "Rooms of the group", rooms);
-    let help =
-        "Members that do not answer this node, which leads the group: down or cut off; one more may stop publishing";
+    let help = "Followers that do not answer, reported by the group's leader";
     registry.register("group_silent_members", help, silent);
-    let help = "Time since this node was last known to have all that the group has committed, 0 while it has";
+    let help = "Time since this replica was last up to date, or 0 if it is up to date";
     registry.register("group_stale_seconds", help, stale);
     let help = "Time by which the group's log time is ahead of most clocks; nothing expires by age meanwhile";
     registry.register("group_log_time_ahead_seconds", help, ahead);
@@ -176,7 +175,7 @@ fn peers(registry: &mut Registry, peers: &[NodeStatus]) {
             offset.get_or_create(&labels).set(sign * per(peer.clock_offset_ms.unsigned_abs(), 1e3));
         }
     }
-    registry.register("peer_reachable", "1 when this node hears the other one", reachable);
+    registry.register("peer_reachable", "1 when the peer is reachable from this node", reachable);
     registry.register("peer_clock_offset_seconds", "Clock of the other node minus that of this one", offset);
 }
 
@@ -195,9 +194,9 @@ fn consumers(registry: &mut Registry, figures: &Figures) {
         }
     }
     registry.register("consumer_waiting", "Entries that were never delivered", waiting);
-    registry.register("consumer_unacknowledged", "Entries that were delivered and are not done", unacked);
-    registry.register("consumer_dead", "Entries that are no longer delivered", dead);
-    registry.register("consumer_oldest_seconds", "Age of the oldest entry that is not done", oldest);
+    registry.register("consumer_unacknowledged", "Entries that were delivered and are not acknowledged", unacked);
+    registry.register("consumer_dead", "Dead letters of the consumer", dead);
+    registry.register("consumer_oldest_seconds", "Age of the oldest unacknowledged entry", oldest);
 }
 
 fn rooms(registry: &mut Registry, figures: &Figures) {

@@ -39,10 +39,10 @@ const FILES_MAX: &str = "/proc/sys/fs/nr_open";
 
 /// File systems that lose their files, or do not fsync as a disk does, by the number that statfs(2) has for them.
 const UNFIT: [(u64, &str); 4] = [
-    (0x0102_1994, "tmpfs, which is memory: a restart loses all"),
+    (0x0102_1994, "tmpfs, which is memory: a reboot loses all data"),
     (0x6969, "NFS: whether fsync reaches a disk depends on the server"),
     (0xff53_4d42, "CIFS: whether fsync reaches a disk depends on the server"),
-    (0x794c_7630, "an overlay: a container that is made anew loses all"),
+    (0x794c_7630, "an overlay: recreating the container loses all data"),
 ];
 
 /// The verdict on one property.

@@ -182,7 +182,9 @@ async fn ask(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdm
             Ok(None) => attended = Instant::now(),
             Ok(Some(letter)) => match token.read(&letter) {
                 Some(admission) => return Ok(admission),
-                None => drop(problems.insert(at, "it gave an answer that the token's maker did not write".to_owned())),
+                None => drop(
+                    problems.insert(at, "its answer does not come from the command that created the token".to_owned()),
+                ),
             },
             Err(status) => drop(problems.insert(at, status.message().to_owned())),
         }

@@ -107,7 +107,7 @@ fn remedy(file: &NodeFile, error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "the node does not run: its log says why",
         _ if file.admin.client_ca.is_some() => {
-            "the port wants a certificate of admin.client_ca, and got the node's own: show another with curl --cert"
+            "the port requires a certificate of admin.client_ca and rejects the node's own: pass one with curl --cert"
         }
         _ => "does the node run with this configuration?",
     }

@@ -56,9 +56,9 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     }
     if !others_are_lost {
         return Err(format!(
-            "nothing was changed. With --others-are-lost {name} goes on alone: what only the others had is gone, though it \
-             was acknowledged, and {names} can never come back. If one of them can be started, do that instead. Of several \
-             nodes that are left take the one with the most entries"
+            "nothing was changed. With --others-are-lost {name} goes on alone: messages that only the others had are lost, \
+             even if acknowledged, and {names} can never come back. If one of them can be started, do that instead. If several \
+             nodes survive, recover the one with the most entries"
         ));
     }
     go_on_alone(env, identity, config).await?;
@@ -149,7 +149,7 @@ async fn go_on_alone(env: ProductionEnv, identity: Identity, config: StoreConfig
             if begun.elapsed() > PATIENCE {
                 let status = group.status();
                 return Err(format!(
-                    "recover {}: it does not go on alone; run the command again: {status:?}",
+                    "recover {}: the node did not become a cluster of its own in time; run the command again: {status:?}",
                     group.id()
                 ));
             }

@@ -35,7 +35,7 @@ impl Unpacked {
         let dir = out.with_file_name(name);
         // Never a folder that is there: it may be somebody's only backup.
         fs::create_dir(&dir).map_err(|error| {
-            format!("unpack the backup to {}: {error}; name another --out, beside which there is space", dir.display())
+            format!("unpack the backup to {}: {error}; choose an --out on a disk with more free space", dir.display())
         })?;
         let unpacked = Self { dir };
         let read = BackupDir::create(&unpacked.dir)

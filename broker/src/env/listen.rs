@@ -22,7 +22,7 @@ pub fn remedy(error: &io::Error) -> &'static str {
             "no interface of this host has that address: behind NAT, listen on 0.0.0.0 with the same port (a node: \
              [listen] in node.toml); otherwise check that the address is meant for this host"
         }
-        io::ErrorKind::PermissionDenied => "choose a port above 1023, or allow this user the low ones",
+        io::ErrorKind::PermissionDenied => "choose a port above 1023, or allow this user to bind privileged ports",
         _ => "stop what listens there (this node?), or choose another port",
     }
 }

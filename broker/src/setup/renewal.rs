@@ -174,9 +174,7 @@ fn describe(what: &str, chain: &[CertificateDer<'_>]) -> Result<NodeCertificate,
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
     let (from, to) = (parsed.validity().not_before, parsed.validity().not_after);
     if from.timestamp() > now || to.timestamp() < now {
-        return Err(format!(
-            "tls.{what}_cert: valid from {from} to {to}, which is not now; renew it, or set the clock"
-        ));
+        return Err(format!("tls.{what}_cert: valid only from {from} to {to}; renew it, or set the clock"));
     }
     let expires_ms = to.timestamp().unsigned_abs() * 1_000;
     Ok(NodeCertificate { port: what.into(), expires_ms, fingerprint: sha256(leaf).to_vec().into() })

@@ -216,7 +216,7 @@ impl<E: Env> Shards<E> {
         match link.request::<E>(Request::LeadOffer(offer), OFFER_PATIENCE).await {
             Ok(Response::LeadAnswer(answer)) if answer.declined.is_empty() => Ok(answer),
             Ok(Response::LeadAnswer(LeadAnswer { declined, .. })) => Err(declined),
-            Ok(_) => Err("it sent an answer of another kind".into()),
+            Ok(_) => Err("it sent a response of an unexpected type".into()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -245,7 +245,7 @@ impl<E: Env> Shards<E> {
         }
         self.may_lead(group, to)?;
         if steps_back(&self.meta().view(|machine| machine.node_rows()), to) {
-            let why = "it is drained or leaves; `unibusctl node undrain` it first, or name another one";
+            let why = "it is drained or being removed; `unibusctl node undrain` it first, or name another one";
             let message = format!("transfer of group {group} to node {to}: {why}");
             return Err(Failure::new(ErrorCode::Forbidden, message));
         }

@@ -217,7 +217,9 @@ impl<E: Env> Shards<E> {
                 Attempt::Done(Box::new(Committed { index, reply }))
             }
             Ok(Response::Error(error)) => self.refused(leader, group, error),
-            Ok(_) => Attempt::Failed(self.unknown(group, &format!("node {leader} sent an answer of another kind"))),
+            Ok(_) => {
+                Attempt::Failed(self.unknown(group, &format!("node {leader} sent a response of an unexpected type")))
+            }
             Err(LinkError::NotSent(why)) => {
                 tracing::debug!(%group, %leader, why, "proposal not forwarded");
                 Attempt::Again(None)

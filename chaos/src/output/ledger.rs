@@ -1,4 +1,4 @@
-//! The ledger: one line for each run, so that the results of many runs can be added up (`docs/chaos-ledger.jsonl`).
+//! The ledger: one line for each run, so that the results of many runs can be added up (`target/chaos-ledger.jsonl`).
 
 use std::fs::OpenOptions;
 use std::io::Write;

@@ -50,7 +50,7 @@ async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>
     let is_stdin = path == Path::new("-");
     let name = name.map(str::to_owned).or_else(|| Some(path.file_name()?.to_str()?.to_owned()));
     let name = name.filter(|name| is_plain(name) && name != "-");
-    let name = name.ok_or_else(|| Failure::usage(format!("{step}: no name for it; add --name NAME")))?;
+    let name = name.ok_or_else(|| Failure::usage(format!("{step}: the file has no name; add --name NAME")))?;
     // Not the library's own files: Ctrl-C must end the command while it waits for a slow input.
     let (mut file, size): (Box<dyn AsyncRead + Unpin + Send>, _) = if is_stdin {
         (Box::new(tokio::io::stdin()), None)
@@ -158,7 +158,7 @@ impl Target {
             Some(path) => path.to_owned(),
             None if is_plain(name) => name.into(),
             None => {
-                let message = format!("{step}: its name {name:?} is none for a file here");
+                let message = format!("{step}: its name {name:?} is not a safe file name");
                 return Err(Failure::local(message).remedy("add --out FILE"));
             }
         };

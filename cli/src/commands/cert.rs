@@ -132,7 +132,9 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client) -> Result<Vec
             return Ok(new);
         }
         if begun.elapsed() > PATIENCE {
-            return Err(Failure::local(format!("{step}: it has them and does not show them; its log says why")));
+            return Err(Failure::local(format!(
+                "{step}: the node received the certificates but does not use them; its log says why"
+            )));
         }
         tokio::time::sleep(LOOK).await;
     }

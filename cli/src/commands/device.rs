@@ -165,8 +165,11 @@ async fn add(client: &Client, path: &Path, about: &AboutArgs, out: Output) -> Re
     let identity = client.identity();
     let device = identity.add_device(client.cluster_id(), now_ms(), fill, |device| describe(about, device));
     let device = device.ok_or_else(|| {
-        Failure::of_code(ErrorCode::Forbidden, "add a device: this one does not have your key, which signs devices")
-            .remedy("run it where the identity file is that you began with")
+        Failure::of_code(
+            ErrorCode::Forbidden,
+            "add a device: this device does not have your key, which is needed to add devices",
+        )
+        .remedy("run it on the machine with your first identity file")
     })?;
     device.save(path).map_err(|error| refused(&error))?;
     if let Err(error) = client.add_device(&device).await.during("add a device") {

@@ -46,12 +46,12 @@ pub async fn message_at(
     opener.finish().await.during(step)?;
     match item {
         Item::Message(message) if message.sequence.0 == *sequence => Ok(Found { message, refusal, was_sealed }),
-        Item::Roster(change) if change.sequence.0 == *sequence => {
-            Err(Failure::local(format!("{step}: it is no message, but an event of the room's roster"))
-                .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end")))
-        }
+        Item::Roster(change) if change.sequence.0 == *sequence => Err(Failure::local(format!(
+            "{step}: this entry is a change of the room's members or settings, not a message"
+        ))
+        .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
         _ => Err(Failure::local(format!(
-            "{step}: there is no message, but a part of a blob, one whose time to live is over, or nothing yet"
+            "{step}: there is no message: the entry is a part of a blob, has expired, or does not exist yet"
         ))
         .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
     }
@@ -91,7 +91,7 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
     let Some(refusal) = refusal else {
         return match was_sealed {
             true => {
-                format!("readable: {from}, which was a member's; sealed for this place, and never altered or repeated")
+                format!("readable: {from}, a member at that time; encrypted for this room, and not altered or repeated")
             }
             false => format!("readable: {from}, as the nodes say; the room is not encrypted"),
         };
@@ -103,11 +103,13 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
              when they publish next. If another device of yours has made a backup: unibusctl key backup restore"
         }
         Refusal::Withheld => {
-            "It was sealed before this device was a member's, or its sender's keys were set back since. If another device of \
+            "It was sent before this device joined the room, or its sender has since lost the key. If another device of \
              yours has made a backup: unibusctl key backup restore"
         }
-        Refusal::NotEncrypted => "Anybody with a node may have put it there. Do not believe it, and look at the nodes",
-        Refusal::GhostSender => "The room's admins have not let this sender publish. Look at the nodes",
+        Refusal::NotEncrypted => {
+            "Anybody who controls a node could have written it. Do not trust it, and check the nodes for a break-in"
+        }
+        Refusal::GhostSender => "The room's admins have not let this sender publish. Check the nodes for a break-in",
         Refusal::Rollback => {
             "The sender's keys were restored from a copy, or somebody else has them. Revoke that device: unibusctl device \
              revoke"
@@ -115,7 +117,9 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
         Refusal::Forked => {
             "A node hides something from you, or from its sender. Compare what others read, and: unibusctl verify"
         }
-        Refusal::Stale => "Nothing is stored of such a room. If it happens often, compare the clocks of both hosts",
+        Refusal::Stale => {
+            "An ephemeral room stores nothing, so the message is lost. If it happens often, compare the clocks of both hosts"
+        }
         Refusal::BadCert | Refusal::Forged | Refusal::Misbound | Refusal::Replay => {
             "It is not what its sender published here. Look at the nodes: one of them lies, or was altered"
         }

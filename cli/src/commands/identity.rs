@@ -92,7 +92,7 @@ pub fn random_word() -> String {
 /// Refuses options with which no node would let a device sign in.
 pub fn check(about: &AboutArgs) -> Result<()> {
     if about.owner.is_some() && DeviceKind::from(about.kind) != DeviceKind::Agent {
-        return Err(Failure::usage("--owner: only agents have one; add --kind agent, or leave it out"));
+        return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or leave it out"));
     }
     Ok(())
 }

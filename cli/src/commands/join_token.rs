@@ -131,7 +131,8 @@ async fn await_node(
             told = true;
         }
         if begun.elapsed() > START_PATIENCE {
-            let message = format!("wait for node {name}: its host was answered, but no node asks to join");
+            let message =
+                format!("wait for node {name}: its host got its certificates, but the node has not asked to join");
             return Err(Failure::local(message).partly().remedy(format!(
                 "see what unibus-node says there; when it runs: unibusctl node add {name}, or replace OLD --with {name}"
             )));

@@ -136,7 +136,7 @@ async fn answer(args: &ReplyArgs, asked: &Asked, replier: &mut Replier) -> std::
                 is_open = read? > 0;
             }
             if written.len() > BODY_BYTES_MAX {
-                let why = format!("it has written more than {BODY_BYTES_MAX} bytes, which a message takes");
+                let why = format!("it has written more than {BODY_BYTES_MAX} bytes, the limit of a message");
                 return Err(std::io::Error::other(why));
             }
             if !is_open {

@@ -20,7 +20,7 @@ pub fn check_plan(plan: &Path) -> Result<()> {
         return Ok(());
     }
     Err(Failure::local(format!(
-        "--plan: {} is no plan: the cluster's authorities are in it, and sign the nodes' keys",
+        "--plan: {} is no plan folder: it lacks the certificate authorities that sign the nodes' keys",
         plan.display()
     ))
     .remedy("run this where `unibus-node plan` wrote its folder, or name that: --plan DIR"))

@@ -115,7 +115,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     let answer = client.add_user(&card, args.role.into()).await.during(format!("add user {}", args.handle)).map_err(
         |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
             true => failure.remedy(format!(
-                "unibusctl user info {0} shows the key that stands; where that was lost or stolen: unibusctl user rekey {0} \
+                "unibusctl user info {0} shows the current key; if that was lost or stolen: unibusctl user rekey {0} \
                  --key {1}",
                 args.handle,
                 args.key.display()

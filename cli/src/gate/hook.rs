@@ -161,8 +161,7 @@ pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, reque
     };
     // The answer is the same for unknown names, so that guessing reveals nothing.
     let hook = config.hook.iter().find(|hook| hook.name == name).filter(|hook| hook.proof(headers).is_some());
-    let hook =
-        hook.ok_or_else(|| refused("there is none of that name, or the request is not signed as it should be"))?;
+    let hook = hook.ok_or_else(|| refused("no hook has that name, or the request's signature is wrong"))?;
     let held = gate.memory.read(headers, body, BODY_BYTES_MAX).await?;
     if !hook.is_genuine(headers, &held.bytes, now_ms()) {
         return Err(refused("the signature does not match, or is too old"));

@@ -49,7 +49,7 @@ impl Room {
         };
         sent.map_err(|failure| {
             let is_full = failure.code == ErrorCode::QuotaExceeded.as_str();
-            let remedy = "more keys are new than the room can remember: post many lines under one key (?lines), go slower, \
+            let remedy = "too many new idempotency keys for this room: post many lines under one key (?lines), go slower, \
                           or leave the key out";
             if is_full { failure.remedy(remedy) } else { failure }
         })

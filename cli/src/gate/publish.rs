@@ -87,7 +87,9 @@ fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
     for (name, value) in request {
         let Some(name) = name.as_str().strip_prefix(MESSAGE).filter(|name| !name.is_empty()) else { continue };
         if name.starts_with(RESERVED) {
-            return Err(Problem::invalid(format!("header {MESSAGE}{name}: the bus's own begin with {RESERVED}")));
+            return Err(Problem::invalid(format!(
+                "header {MESSAGE}{name}: names that begin with {RESERVED} are reserved"
+            )));
         }
         headers.push(Header { name: name.into(), value: text(name, value)? });
     }
@@ -106,7 +108,7 @@ fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
 
 fn text(name: &str, value: &HeaderValue) -> Result<String, Problem> {
     let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
-    text.map_err(|_| Problem::invalid(format!("header {MESSAGE}{name}: found bytes that are no UTF-8")))
+    text.map_err(|_| Problem::invalid(format!("header {MESSAGE}{name}: found bytes that are not UTF-8")))
 }
 
 /// The lines of a body, without their ends.

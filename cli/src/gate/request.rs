@@ -70,7 +70,7 @@ impl Options {
             let plain = |text: &str| {
                 let text = text.replace('+', " ");
                 let decoded = percent_decode_str(&text).decode_utf8().map(|text| text.into_owned());
-                decoded.map_err(|_| Problem::invalid(format!("option {name:?}: found bytes that are no UTF-8")))
+                decoded.map_err(|_| Problem::invalid(format!("option {name:?}: found bytes that are not UTF-8")))
             };
             if options.insert(plain(name)?, plain(value)?).is_some() {
                 return Err(Problem::invalid(format!("option {name:?}: found it twice, expected it once")));
@@ -149,7 +149,7 @@ impl Memory {
         let kib = (told.unwrap_or(bytes_max) >> 10) as u32 + 1;
         let memory = tokio::time::timeout(MEMORY_PATIENCE, self.0.clone().acquire_many_owned(kib)).await;
         let Ok(Ok(memory)) = memory else {
-            let message = "the gate has its memory full of other bodies; nothing was read";
+            let message = "the gate is buffering too many other requests; nothing was read";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message));
         };
         let begun = tokio::time::Instant::now();

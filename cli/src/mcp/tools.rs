@@ -319,7 +319,7 @@ impl Tools {
             }
         };
         let to = question.reply_to.ok_or_else(|| {
-            Failure::local(format!("reply to {id}: it does not say where"))
+            Failure::local(format!("reply to {id}: the message has no reply_to"))
                 .remedy("send it to an agent or a room by name")
         })?;
         let envelope = Envelope { thread: question.thread, ..self.envelope(arguments, "reply")? };

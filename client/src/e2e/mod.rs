@@ -9,7 +9,7 @@
 //! each place of the timeline, `trust.rs` the known keys of users, `backup.rs` the copy that the user's devices
 //! share, `sealer/history.rs` the keys that new members are given. `store.rs` keeps all of it sealed, so that a
 //! restarted program, or another one of the same device, continues from the last committed state. The protocol is in
-//! `docs/E2E.md`.
+//! `docs/internals/encryption.md`.
 
 mod attached;
 mod backup;

@@ -144,7 +144,7 @@ impl<P: Platform> EphemeralActor<P> {
 }
 
 fn lost(why: &dyn std::fmt::Display) -> Error {
-    Error::lost(format_args!("publish to an ephemeral room: {why}; the messages may have been sent, or not"))
+    Error::lost(format_args!("publish to an ephemeral room: {why}; the messages may or may not have been sent"))
 }
 
 /// Gives each message its outcome.
@@ -164,7 +164,7 @@ fn resolve(batch: Vec<Push>, response: &PublishResponse) {
                 sent_to: Some(accepted.nodes),
             }),
             Some(Became::Reject(reject)) => Err(Error::from_reject(&reject)),
-            _ => Err(Error::new(ErrorCode::VersionSkew, "publish: the node does not say what became of a message")),
+            _ => Err(Error::new(ErrorCode::VersionSkew, "publish: the node's response lacks the result of a message")),
         };
         drop(push.done.send(answer));
     }

@@ -1,4 +1,4 @@
-//! Identity files of the bus that unibus replaces: JSON with a signing key (Ed25519) and a key for agreement, both in
+//! Identity files for `identity new --from`: JSON with a signing key (Ed25519) and a key for agreement, both in
 //! hexadecimal. The signing key becomes the user's key; the other one belonged to a device, and devices are created
 //! anew.
 

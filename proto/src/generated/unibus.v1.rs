@@ -6800,7 +6800,7 @@ pub struct SealedBody {
     /// Megolm's bytes: a SealedContent.
     #[prost(bytes = "bytes", tag = "3")]
     pub ciphertext: ::prost::bytes::Bytes,
-    /// A long body, sealed with a key inside the ciphertext; see docs/E2E.md.
+    /// A long body, sealed with a key inside the ciphertext; see docs/internals/encryption.md.
     #[prost(bytes = "bytes", tag = "4")]
     pub attached: ::prost::bytes::Bytes,
 }
@@ -9072,7 +9072,7 @@ pub struct BackedUpKey {
     /// Index of the first message that it opens.
     #[prost(uint32, tag = "2")]
     pub first_index: u32,
-    /// 24 bytes of nonce, then XChaCha20-Poly1305 of a RoomKey, at most 1 KiB; see docs/E2E.md.
+    /// 24 bytes of nonce, then XChaCha20-Poly1305 of a RoomKey, at most 1 KiB; see docs/internals/keys.md.
     #[prost(bytes = "bytes", tag = "3")]
     pub sealed: ::prost::bytes::Bytes,
 }

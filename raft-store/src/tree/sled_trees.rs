@@ -4,7 +4,7 @@
 //! On Linux, `sled::flush` is `sync_file_range` and not fsync. So [`SledTree::sync`] itself syncs every file
 //! and directory of the tree, through descriptors that were opened before sled wrote: only those are sure to
 //! report a writeback error. Batches of sled are not used, since one holds a lock that every read of every
-//! tree in the process waits for (docs/STORAGE.md has the figures).
+//! tree in the process waits for (docs/internals/storage.md has the figures).
 
 use std::any::Any;
 use std::collections::BTreeMap;

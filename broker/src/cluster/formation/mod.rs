@@ -46,8 +46,8 @@ pub enum FormationError {
     /// The directory is not the one that the cluster knows.
     #[error(
         "data directory {}: node {formed_by} belongs to a formed cluster in which node {node} has another directory; \
-         this one is new or was wiped, and must not vote under the old id: put the lost directory back, or mint a \
-         new node with `unibus-node plan --add` and run `unibusctl node replace {node} --with NEW`; the others go \
+         this one is new or was wiped, and must not vote under the old id: put the lost directory back, or create \
+         a new node with `unibus-node plan --add` and run `unibusctl node replace {node} --with NEW`; the others go \
          on while they are a majority",
         path.display()
     )]
@@ -61,7 +61,7 @@ pub enum FormationError {
     },
     /// The node was started with another plan than the one in its promise.
     #[error(
-        "data directory {}: it was promised to another plan; start the node with the configuration that it was \
+        "data directory {}: it was first used with another plan; start the node with the configuration that it was \
          first started with, or give it an empty directory if that cluster never formed",
         .0.display()
     )]

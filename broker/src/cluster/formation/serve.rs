@@ -34,10 +34,10 @@ impl<E: Env> Formation<E> {
                 Err("forming: the cluster is not initialized yet".into())
             }
             (.., None, Some(promise)) if peer == self.plan.initializer() && promise.initializer != directory => {
-                other(&format!("{}, to which this node has promised itself", promise.initializer))
+                other(&format!("{}, which this node has agreed to form", promise.initializer))
             }
             (.., None, Some(_)) => Ok(()),
-            (.., None, None) => Err("blank: this node has not promised itself to a cluster yet".into()),
+            (.., None, None) => Err("blank: this node has not agreed to form a cluster yet".into()),
         }
     }
 
@@ -88,7 +88,7 @@ impl<E: Env> Formation<E> {
             Some(promise) if promise.initializer == initializer => {}
             Some(promise) => {
                 return refused(format!(
-                    "it has promised itself to node {peer} with directory {}, not {initializer}: put the lost directory \
+                    "it has agreed to form the cluster with node {peer} with directory {}, not {initializer}: put the lost directory \
                      back, or empty the directories of all nodes if the cluster never formed",
                     promise.initializer
                 ));

@@ -69,7 +69,7 @@ impl<E: Env> Members<E> {
         let registry = self.registry();
         let waiting = |message: String| JoinResponse { state: State::Waiting.into(), message, registry: None };
         if registry.version == 0 {
-            return waiting("the cluster that it asks has not formed yet".into());
+            return waiting("the cluster that it wants to join has not formed yet".into());
         }
         match registry.nodes.iter().find(|row| id_of(row) == peer) {
             None => {
@@ -84,7 +84,7 @@ impl<E: Env> Members<E> {
             }
             Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => refused(format!(
                 "node {peer} is a member with another directory: this one is new or was wiped, and must not vote \
-                 under the old id; mint a new node with `unibus-node plan --add`, and put it in the place of this \
+                 under the old id; create a new node with `unibus-node plan --add`, and put it in the place of this \
                  one: `unibusctl node replace {peer} --with NEW`"
             )),
             Some(_) => {
@@ -98,7 +98,7 @@ impl<E: Env> Members<E> {
         let mut askers = self.askers.lock();
         askers.0.retain(|_, (_, at)| at.elapsed() < ASKED_LATELY);
         if askers.0.len() >= ASKERS_MAX && !askers.0.contains_key(&peer) {
-            return tracing::warn!(%peer, "{ASKERS_MAX} nodes ask to be taken in already; this one is ignored");
+            return tracing::warn!(%peer, "{ASKERS_MAX} nodes are already waiting to join; this one is ignored");
         }
         if askers.0.insert(peer, (node.clone(), now::<E>())).is_none() {
             tracing::info!(%peer, name = node.name, "a node asks to be taken in");

@@ -209,6 +209,6 @@ impl<E: Env> Shards<E> {
 fn unexpected(node: NodeId, answer: Response) -> String {
     match answer {
         Response::Error(error) => format!("node {node}: {}", error.message),
-        _ => format!("node {node} sent an answer of another kind"),
+        _ => format!("node {node} sent a response of an unexpected type"),
     }
 }

@@ -15,7 +15,7 @@ pub const LOOPBACK: &str = "127.0.0.1";
 /// Variable from which tokio reads the number of its threads.
 const WORKERS_ENV: &str = "TOKIO_WORKER_THREADS";
 /// Variable from which the C library reads the number of its heaps. By default each thread has one and keeps freed
-/// memory in it: a node with 100,000 rooms takes a fifth more memory (docs/PERFORMANCE.md).
+/// memory in it: a node with 100,000 rooms takes a fifth more memory (docs/reference/performance.md).
 const HEAPS_ENV: &str = "MALLOC_ARENA_MAX";
 /// One heap for the workers, one for the disk threads.
 const HEAPS: &str = "2";

@@ -77,8 +77,9 @@ impl<E: Env> Service<E> {
                 }
             }
             Verdict::Other => {
-                let why =
-                    format!("{differences}: most nodes do not have this node's state; start it again to take theirs");
+                let why = format!(
+                    "{differences}: most nodes do not have this node's state; start it again to copy their state"
+                );
                 return replica.distrust(why, true).await;
             }
             Verdict::Undecided => {

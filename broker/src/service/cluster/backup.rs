@@ -85,7 +85,7 @@ impl<E: Env> Service<E> {
             return Ok(());
         }
         Err(Failure::forbidden(format!(
-            "back up: {handle} is neither an admin of the cluster nor may back it up; an admin can allow it: \
+            "back up: {handle} has neither the admin role nor the backup right; an admin can allow it: \
              `unibusctl grant add {handle} backup '>'`"
         )))
     }

@@ -63,11 +63,11 @@ impl<E: Env> Service<E> {
                 let old: Vec<_> = old.map(|node| format!("{} ({})", node.name, state(&node))).collect();
                 if old.is_empty() {
                     let message =
-                        format!("{what}: every node knows it, but no leader has recorded that yet; try again");
+                        format!("{what}: every node supports this feature, but it is not enabled yet; try again");
                     return Err(Failure::new(ErrorCode::NoLeader, message));
                 }
                 let message = format!(
-                    "{what}: every node must know it first, and these may not: {}; upgrade or start them",
+                    "{what}: every node must support this feature, and these may not: {}; upgrade or start them",
                     old.join(", ")
                 );
                 return Err(Failure::new(ErrorCode::VersionSkew, message));

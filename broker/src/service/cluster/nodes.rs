@@ -140,7 +140,7 @@ impl<E: Env> Service<E> {
         Failure::new(
             ErrorCode::Invalid,
             format!(
-                "{what}: node {node:?} does not ask to be taken in, {asking}; mint it with `unibus-node plan --add \
+                "{what}: node {node:?} does not ask to be taken in, {asking}; create it with `unibus-node plan --add \
                  {node}`, start it with its folder, and run this again"
             ),
         )

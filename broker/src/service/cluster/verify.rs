@@ -65,7 +65,7 @@ impl<E: Env> Service<E> {
                 match link.request::<E>(inspect, PATIENCE + WAY_BACK).await {
                     Ok(Response::Inspected(Inspected { content: Some(content) })) => content,
                     Ok(Response::Error(error)) => absent(error.message),
-                    Ok(_) => absent("it sent an answer of another kind".into()),
+                    Ok(_) => absent("it sent a response of an unexpected type".into()),
                     Err(error) => absent(format!("it could not be asked: {error}")),
                 }
             }
@@ -87,7 +87,7 @@ impl<E: Env> Service<E> {
             return absent(format!("it has applied entry {}, expected {index} within {PATIENCE:?}", behind.applied));
         }
         let Some(hash) = replica.state_hash_at(index) else {
-            return absent(format!("it went past entry {index} by a snapshot; verify again"));
+            return absent(format!("it skipped entry {index} by installing a snapshot; verify again"));
         };
         let segments = replica.sealed_segments().into_iter().map(|segment| SealedSegment {
             id: segment.id,

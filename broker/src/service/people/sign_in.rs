@@ -86,7 +86,7 @@ impl<E: Env> Service<E> {
             Failure::unauthenticated(message)
         };
         if self.shards().feature_level() < ELSEWHERE_LEVEL {
-            return Err(refused("only it can take it while nodes have different versions: sign in there"));
+            return Err(refused("only that node can accept it while nodes have different versions: sign in there"));
         }
         let _permit = self.inner.sign_ins_elsewhere.try_acquire().map_err(|_| {
             let message = format!("sign-in: {ELSEWHERE_MAX} wait for other nodes; try again, or sign in at {name}");
@@ -98,7 +98,7 @@ impl<E: Env> Service<E> {
             Ok(Response::Error(error)) => {
                 Err(Failure::new(error.code.parse().unwrap_or(ErrorCode::Internal), error.message))
             }
-            Ok(_) => Err(refused("sent an answer of another kind")),
+            Ok(_) => Err(refused("sent a response of an unexpected type")),
             Err(error) => Err(refused(&format!("cannot be asked ({error})"))),
         }
     }
@@ -114,7 +114,7 @@ impl<E: Env> Service<E> {
         let claims: TokenClaims = signed.decode_unverified()?;
         if !self.challenges().take(now::<E>(), &claims.nonce) {
             return Err(Failure::unauthenticated(format!(
-                "sign-in: the nonce is not, or no longer, open at node {}; ask for a new challenge",
+                "sign-in: the nonce is unknown, used or expired at node {}; ask for a new challenge",
                 self.node()
             )));
         }
@@ -181,7 +181,7 @@ impl<E: Env> Service<E> {
         });
         let bundle = found.ok_or_else(|| {
             Failure::invalid(format!(
-                "bundles: none is of device {device}, which signs in; send its bundle with the list"
+                "bundles: none belongs to device {device}, which signs in; send its bundle with the list"
             ))
         })?;
         let key = verify_bundle(cluster, bundle, user, &user_key)?.bundle.ed25519_key;

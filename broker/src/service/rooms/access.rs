@@ -126,7 +126,7 @@ impl<E: Env> Service<E> {
         }
         let (user, _) = caller.user()?;
         Err(Failure::forbidden(format!(
-            "publish to room {room}: {user} is a reader; ask an admin of the room for more"
+            "publish to room {room}: {user} is a reader; ask an admin of the room for the role member"
         )))
     }
 
@@ -146,7 +146,7 @@ impl<E: Env> Service<E> {
     pub(in crate::service) fn gone(&self, user: &Handle, wanted: &Wanted) -> Failure {
         match self.removed(user, wanted) {
             Some(Access { row, .. }) => {
-                let message = format!("room {}: an admin of it has removed it, with all its messages", row.subject);
+                let message = format!("room {}: one of its admins has removed it, with all its messages", row.subject);
                 Failure::new(ErrorCode::RoomClosed, message)
             }
             None => wanted.not_found(),

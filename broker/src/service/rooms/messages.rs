@@ -71,15 +71,17 @@ impl<E: Env> Service<E> {
                 return Err(Failure::invalid(message));
             }
             if request.messages.iter().any(|message| message.part) {
-                return Err(Failure::invalid("publish: a blob is stored, and the room is ephemeral; use another room"));
+                return Err(Failure::invalid(
+                    "publish: the room is ephemeral and cannot store files; use another room",
+                ));
             }
             let sent = self.publish_ephemeral(caller, request, &access).await?;
             return Ok(std::future::ready(Ok(sent)).left_future());
         }
         if access.row.until_acked && request.messages.iter().any(|message| message.part) {
             return Err(Failure::invalid(format!(
-                "publish: {} keeps entries until consumers have passed them, and a blob's parts would go before its message \
-                 is done; put the blob into another room, and publish its id here",
+                "publish: {} is a work queue (`--retain work`) and cannot store files; put the blob \
+                 into another room, and publish its id here",
                 access.row.subject
             )));
         }
@@ -215,7 +217,7 @@ fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
     };
     let remedy = match from < floor {
         true => "earlier entries are not kept; start from the earliest",
-        false => "nothing has a higher sequence; start from the latest",
+        false => "the room has not reached that sequence; start from the latest",
     };
     let message = format!("the timeline of {subject} {reaches}; found sequence {from} in the request: {remedy}");
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)

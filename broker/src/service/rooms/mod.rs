@@ -195,7 +195,9 @@ impl<E: Env> Service<E> {
         let access = self.visible_now(caller, &wanted).await?;
         if !access.may.manage {
             let subject = access.row.subject;
-            return Err(Failure::forbidden(format!("purge {subject}: {user} is no admin of the room; ask one")));
+            return Err(Failure::forbidden(format!(
+                "purge {subject}: {user} is not an admin of the room; ask one of its admins"
+            )));
         }
         let before_sequence = match request.before {
             Some(purge_room_request::Before::Sequence(sequence)) => sequence,

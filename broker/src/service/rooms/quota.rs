@@ -77,7 +77,7 @@ impl<E: Env> Service<E> {
                 let Quota { messages, bytes } = quotas.quota;
                 let or = |limit: Option<u64>| limit.map_or_else(|| "any number of".into(), |limit| limit.to_string());
                 let message = format!(
-                    "publish: {user} may publish {} messages and {} bytes per second through this node; go slower",
+                    "publish: {user} may publish {} messages and {} bytes per second through this node; lower the rate",
                     or(messages),
                     or(bytes)
                 );

@@ -102,7 +102,7 @@ fn unwritten(place: &Place) -> impl Fn(BackupError) -> Stopped + use<> {
     let remedy = match place {
         Place::Folder(_) => "then run the same command again: what has arrived is kept",
         Place::Pipe(_) => {
-            "the program behind the pipe has ended, or has no space: look at what it says, then run both again"
+            "the program reading the pipe has exited or has no space: check its output, then run the pipeline again"
         }
     };
     move |error| Stopped::Here(Failure::from(error).remedy(remedy))

@@ -40,14 +40,14 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
     match command {
         BackupCommand::Create(args) => {
             if is_stream(&args.dir) && args.keep != KeepArgs::default() {
-                return Err(Failure::usage("backup create -: found --keep, which is for the backups of a folder"));
+                return Err(Failure::usage("backup create -: found --keep, which works only with a folder"));
             }
             let client = Session::open(global, out)?.client;
             tokio::select! {
                 done = create::run(&client, args, out) => done?,
                 () = interrupted() => {
                     match is_stream(&args.dir) {
-                        true => out.hint("interrupted; what was written is no whole backup"),
+                        true => out.hint("interrupted; the output is not a complete backup"),
                         false => out.hint("interrupted; the same command goes on from here"),
                     }
                     return Err(Failure::interrupted());

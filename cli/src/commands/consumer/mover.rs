@@ -36,7 +36,7 @@ impl<'a> Mover<'a> {
         (rooms, chosen): (&SubjectFilter, &[Subject]),
         to: &'a Subject,
     ) -> Result<Self> {
-        let step = format!("move the dead of {rooms} to {to}");
+        let step = format!("move the dead letters of {rooms} to {to}");
         let refused = |why: String| Failure::local(format!("{step}: {why}; nothing was changed"));
         if chosen.iter().all(|subject| subject == to) {
             let retry = "`unibusctl consumer dead retry` delivers them again";
@@ -63,7 +63,7 @@ impl<'a> Mover<'a> {
 
     /// Moves the dead messages of these sequences, or all, and returns their number.
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
-        let step = format!("move the dead of {name} in {subject} to {}", self.to);
+        let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
         let chosen = chosen_messages(self.client, subject, name, sequences, &step).await?;
         let consumer = self.client.consumer(subject, name.clone());
         for (moved, dead) in chosen.iter().enumerate() {
@@ -85,7 +85,7 @@ impl<'a> Mover<'a> {
         let place = (subject, name, dead.sequence);
         let found = read(self.client, &mut self.opener, place, "read it", self.global.timeout).await?;
         if let Some(refusal) = found.refusal {
-            let why = format!("it cannot be opened on this device: {refusal}");
+            let why = format!("it cannot be decrypted on this device: {refusal}");
             return Err(Failure::of_code(ErrorCode::Corrupt, why)
                 .remedy(format!("unibusctl explain {subject} {}", dead.sequence)));
         }

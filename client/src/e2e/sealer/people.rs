@@ -130,6 +130,6 @@ impl<P: Platform> Sealer<P> {
             return Ok((user, known));
         }
         let whose = user.map_or("anybody whom this device has met".into(), ToString::to_string);
-        Err(Error::new(ErrorCode::DeviceNotFound, format!("device {device} is no live device of {whose}")))
+        Err(Error::new(ErrorCode::DeviceNotFound, format!("device {device} is not an active device of {whose}")))
     }
 }

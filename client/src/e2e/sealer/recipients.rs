@@ -17,7 +17,7 @@ use crate::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Devices that are sent a key in one request. Nodes take such letters in one piece, and other publishers wait
-/// meanwhile: with 250 their p99 was 2.4 times as high, with 32 unchanged (docs/PERFORMANCE.md).
+/// meanwhile: with 250 their p99 was 2.4 times as high, with 32 unchanged (docs/reference/performance.md).
 const TOLD_TOGETHER: usize = 32;
 
 /// A device that is given keys.
