@@ -26,7 +26,7 @@ use crate::stop::Stop;
 use crate::time::human;
 use crate::waits::Waits;
 
-/// Time limit of a call that waits for messages. It bounds the delay until a recovered cluster is reported.
+/// Time limit of a call that waits for messages.
 const WAIT: Duration = Duration::from_secs(5);
 /// Messages that are printed at a time.
 const TOGETHER_MAX: u32 = 128;
@@ -145,8 +145,16 @@ struct Desk {
 }
 
 impl Desk {
-    /// Repeats a call while the cluster cannot answer it.
+    /// Like [`retrying`](Self::retrying), and reports the end of a wait for the cluster.
     async fn patiently<T>(
+        &self,
+        attempt: impl AsyncFn() -> std::result::Result<T, Error>,
+    ) -> std::result::Result<T, Error> {
+        self.retrying(attempt).await.inspect(|_| self.waits.over())
+    }
+
+    /// Repeats a call while the cluster cannot answer it.
+    async fn retrying<T>(
         &self,
         attempt: impl AsyncFn() -> std::result::Result<T, Error>,
     ) -> std::result::Result<T, Error> {
@@ -155,11 +163,7 @@ impl Desk {
                 Err(error) if error.is_transient() && self.is_patient && !self.stop.is_wanted() => {
                     tokio::time::sleep(PAUSE).await;
                 }
-                Err(error) => return Err(error),
-                Ok(value) => {
-                    self.waits.over();
-                    return Ok(value);
-                }
+                result => return result,
             }
         }
     }
@@ -206,10 +210,10 @@ async fn fetch(
     wait: Duration,
 ) -> std::result::Result<(Option<Consumer>, Vec<Fetched>), Error> {
     let Some(rooms) = rooms else {
-        return Ok((None, desk.patiently(async || desk.consumer.fetch(most, wait).await).await?));
+        return Ok((None, desk.retrying(async || desk.consumer.fetch(most, wait).await).await?));
     };
     let rooms = tokio::sync::Mutex::new(rooms);
-    let found = desk.patiently(async || rooms.lock().await.fetch(most, wait).await).await?;
+    let found = desk.retrying(async || rooms.lock().await.fetch(most, wait).await).await?;
     Ok(found.map_or_else(|| (None, Vec::new()), |(consumer, found)| (Some(consumer), found)))
 }
 
@@ -269,6 +273,10 @@ impl Work<'_> {
                 () = reader::gone(reader) => return Ok(End::Unread),
             };
             let (consumer, fetched) = fetched;
+            // A fetch also ends without messages during an outage.
+            if !fetched.is_empty() {
+                self.desk.waits.over();
+            }
             if fetched.is_empty() && self.args.until_empty {
                 return Ok(End::Empty);
             }
