@@ -111,7 +111,10 @@ fn passing_batch(queue: &mut VecDeque<Waiting>, mut room: usize) -> Vec<Waiting>
     let mut passed_producers = BTreeSet::new();
     while let Some(next) = queue.get(passed).filter(|_| passed < PASSED_MAX) {
         let fits = next.bytes <= room.min(SMALL_BYTES) && messages + next.group.messages.len() <= ENTRY_MESSAGES_MAX;
-        if fits && !passed_producers.contains(&next.group.producer_id[..]) {
+        if next.answer.is_closed() {
+            // The caller has given up and will retry. A thin link should not carry both copies.
+            queue.remove(passed);
+        } else if fits && !passed_producers.contains(&next.group.producer_id[..]) {
             room -= next.bytes;
             messages += next.group.messages.len();
             batch.extend(queue.remove(passed));
@@ -282,8 +285,10 @@ mod tests {
             std::future::pending()
         };
         let publish = async move {
+            let mut callers = Vec::new();
             for (producer, size) in publishes {
-                let mut waiting = waiting(1, *size).0;
+                let (mut waiting, caller) = waiting(1, *size);
+                callers.push(caller);
                 waiting.group.producer_id = vec![*producer].into();
                 assert!(batcher.0.send(waiting).is_ok(), "the driver runs");
                 tokio::task::yield_now().await;
@@ -303,6 +308,14 @@ mod tests {
         let part = 256 << 10;
         let publishes = [(1, part), (1, part), (1, 10), (2, 10), (3, part), (3, 10), (4, 10)];
         assert_eq!(proposed(Duration::from_millis(200), &publishes).await, [1, 2, 4]);
+    }
+
+    #[test]
+    fn an_abandoned_publish_does_not_wait_for_a_full_window() {
+        let (retry, _caller) = waiting(1, 256 << 10);
+        let mut queue: VecDeque<_> = [waiting(1, 256 << 10).0, retry].into();
+        assert!(passing_batch(&mut queue, 0).is_empty());
+        assert_eq!(queue.iter().map(|waiting| waiting.answer.is_closed()).collect::<Vec<_>>(), [false]);
     }
 
     #[test]
