@@ -51,7 +51,12 @@ async fn p4_a_leader_that_stood_still_answers_no_read_by_what_it_knew_before() {
         let entries = (0..64).map(|number| message(&format!("{round}.{number}")));
         let proposing = tokio::spawn(join_all(entries.map(|entry| {
             let group = group.clone();
-            async move { group.propose(entry).await }
+            async move {
+                // A leader whose short lease has just lapsed refuses entries, and would not stand still.
+                while group.propose(entry.clone()).await.is_err() {
+                    sleep::<LabEnv>(Duration::from_millis(20)).await;
+                }
+            }
         })));
 
         let others = || lab.nodes.iter().filter(|(node, _)| **node != old).map(|(_, node)| node.group(SHARD));
