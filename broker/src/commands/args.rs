@@ -327,7 +327,8 @@ pub struct CheckHost {
 
 Examples:
   sudo -u unibus unibus-node recover --config /etc/unibus/node.toml
-  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml --others-are-lost")]
+  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml \\
+    --others-are-lost")]
 pub struct Recover {
     /// The configuration of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]

@@ -128,7 +128,7 @@ pub struct Global {
     #[arg(long, global = true)]
     pub json: bool,
 
-    /// Time limit of a request, including retries
+    /// Time limit of a request, including retries; a transfer that makes progress may take longer
     #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse::positive_duration)]
     pub timeout: Duration,
 
