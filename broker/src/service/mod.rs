@@ -151,7 +151,7 @@ impl<E: Env> Service<E> {
 
     /// Has idle subscriptions check whether this node can still serve them.
     pub(crate) fn wake_subscriptions(&self) {
-        self.inner.registry.to_all(|| crate::delivery::fanout::Item::Lease);
+        self.inner.registry.to_all(|| fanout::Item::Lease);
     }
 
     /// Number of peers that were heard within the last two seconds.

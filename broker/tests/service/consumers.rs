@@ -64,8 +64,10 @@ async fn p11_a_node_that_is_cut_off_ends_subscriptions_and_waiting_fetches() {
 
     cluster.hub.cut(NodeId(1));
 
-    let (fetched, (_, ended)) = tokio::join!(fetch(&alice, &room, 1, Duration::from_secs(10)), reader.drain());
-    assert_eq!(fetched, Err(ErrorCode::Draining));
+    let room = Some(by_subject(&room.subject));
+    let request = FetchRequest { room, name: "work".into(), count_max: 1, wait_ms: 10_000, fetch_id: 1, bytes_max: 0 };
+    let (fetched, (_, ended)) = tokio::join!(alice.service.fetch(&alice.caller, request), reader.drain());
+    assert_eq!(fetched.expect_err("the node is stale").code, ErrorCode::Draining);
     let ended = ended.expect("it ends with a reason");
     assert_eq!(ended.code, ErrorCode::Draining);
     assert!(ended.message.contains("node 1 is not up to date"), "{ended}");

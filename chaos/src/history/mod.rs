@@ -308,6 +308,7 @@ pub(crate) mod testing {
             ..Reader::default()
         };
         History {
+            dead_unseen: BTreeSet::new(),
             publishes: (1..=10).map(publish).collect(),
             readers: vec![reader("r1", true, 0), reader("r2", false, 4)],
             scans: NODES.map(|node| ((node, ROOM), timeline.clone())).into(),
