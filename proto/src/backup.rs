@@ -157,9 +157,7 @@ impl BackupDir {
         if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return false;
         }
-        let mut beginning = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut beginning));
-        read.is_err() || !is_foreign(name, &beginning)
+        !beginning_of(&path).is_ok_and(|beginning| is_foreign(name, &beginning))
     }
 
     fn read(&self, name: &str) -> Result<BackupRecord, BackupError> {
@@ -249,24 +247,40 @@ impl BackupDir {
     }
 
     /// Removes the files that no record lists, and what interrupted backups have left. The folder must be locked.
-    /// Files with other names than a backup gives them stay. Returns the number of bytes.
+    /// A file stays unless its name is the hash of its content, or a hash and `.part`. Returns the number of bytes.
     pub fn sweep(&self, _lock: &BackupLock) -> Result<u64, BackupError> {
         let mut listed = BTreeSet::new();
-        for name in self.record_names()? {
-            let record = self.read(&name)?;
+        let records: Result<Vec<_>, _> = self.record_names()?.iter().map(|name| self.read(name)).collect();
+        for record in records?.into_iter().chain(self.records_set_aside()?) {
             listed.extend(record.groups.iter().flat_map(|group| &group.files).map(|file| hex::encode(&file.hash)));
         }
         let (files, mut freed) = (self.dir.join(FILES), 0);
         for entry in fs::read_dir(&files).map_err(io_at("list", &files))? {
             let entry = entry.map_err(io_at("list", &files))?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            let is_own = hash_of_name(name.strip_suffix(PART).unwrap_or(&name)).is_some() && entry.path().is_file();
-            if is_own && !listed.contains(&name) {
-                freed += entry.metadata().map_or(0, |found| found.len());
+            let hash = hash_of_name(name.strip_suffix(PART).unwrap_or(&name));
+            let Some(hash) = hash.filter(|_| !listed.contains(&name) && entry.path().is_file()) else { continue };
+            let length = entry.metadata().map_or(0, |found| found.len());
+            // Other programs name files after hashes too, but after other ones.
+            if name.ends_with(PART) || self.verify(FileSum { length, hash }).is_ok() {
+                freed += length;
                 fs::remove_file(entry.path()).map_err(io_at("remove", &entry.path()))?;
             }
         }
         Ok(freed)
+    }
+
+    /// The records that were renamed to another suffix, such as `.backup.old`.
+    fn records_set_aside(&self) -> Result<Vec<BackupRecord>, BackupError> {
+        let mut records = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(io_at("list", &self.dir))? {
+            let path = entry.map_err(io_at("list", &self.dir))?.path();
+            let has_own_suffix = [SUFFIX, PART].iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
+            if !has_own_suffix && path.is_file() && beginning_of(&path).is_ok_and(|beginning| beginning == MAGIC) {
+                records.push(decode(&path, &fs::read(&path).map_err(io_at("read", &path))?)?);
+            }
+        }
+        Ok(records)
     }
 
     /// Removes the record of a backup; [`sweep`](Self::sweep) removes the files that only it had.
@@ -279,6 +293,13 @@ impl BackupDir {
     fn record_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}{SUFFIX}"))
     }
+}
+
+/// Reads as many bytes as tell a record from other files.
+fn beginning_of(path: &Path) -> io::Result<Vec<u8>> {
+    let mut beginning = Vec::new();
+    File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut beginning)?;
+    Ok(beginning)
 }
 
 /// The hash after which a file is named, if a backup can have given it that name.

@@ -63,6 +63,19 @@ fn files_of_other_programs_are_neither_backups_nor_removed() {
 }
 
 #[test]
+fn files_of_a_record_with_another_suffix_and_files_named_after_other_hashes_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, lock) = BackupDir::create(dir.path()).unwrap();
+    backups.save("a", &record(vec![write(&backups, b"listed")])).unwrap();
+    fs::rename(dir.path().join("a.backup"), dir.path().join("a.backup.old")).unwrap();
+    let foreign = dir.path().join("files").join("ab".repeat(32));
+    fs::write(&foreign, "of the operator").unwrap();
+
+    assert_eq!(backups.sweep(&lock).unwrap(), 0);
+    assert!(foreign.exists() && backups.has(FileSum::of(b"listed")));
+}
+
+#[test]
 fn the_newest_backup_is_found_by_its_time_and_not_by_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, _lock) = BackupDir::create(dir.path()).unwrap();
