@@ -39,6 +39,14 @@ impl Again {
         self
     }
 
+    /// Removes a flag.
+    pub fn without_flag(mut self, flag: &str) -> Self {
+        if let Some(at) = self.0[..self.end_of_options()].iter().position(|word| word == flag) {
+            self.0.remove(at);
+        }
+        self
+    }
+
     /// Adds a flag.
     pub fn with_flag(mut self, flag: &str) -> Self {
         let end = self.end_of_options();

@@ -10,6 +10,7 @@ use std::io;
 
 use serde_json::json;
 
+use crate::again::Again;
 use crate::args::{ApplyArgs, Global};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{Output, count};
@@ -92,7 +93,7 @@ fn tell(
     kept.iter().for_each(|(kind, what)| out.talk(format!("kept: {what} (--remove {kind})")));
     out.hint(match (done.is_empty(), args.dry_run) {
         (true, _) => "nothing to change".into(),
-        (false, true) => format!("nothing was changed\nnext: unibusctl apply {}", args.file.display()),
+        (false, true) => format!("nothing was changed\nnext: {}", Again::of_process().without_flag("--dry-run").line()),
         (false, false) => format!("{} made", count(done.len() as u64, "change")),
     });
     Ok(())
