@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use openraft_rt::Instant;
 use unibus_proto::id::GroupId;
 
 use super::*;
 use crate::sim::geography::Route;
 use crate::sim::hub::LinkTiming;
-use crate::sim::timer::SimInstant;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -66,7 +64,7 @@ async fn fail_over(run: &Run) -> Duration {
 #[test]
 fn a_thin_and_long_link_costs_no_election_and_a_read_one_round_trip() {
     apart([300; 3], async |run, room| {
-        assert_eq!(run.check_steady(room).await, Ok(()));
+        assert_eq!(run.check_steady(room, SimInstant::now() - 15 * SECOND).await, Ok(()));
         for id in run.cluster.ids() {
             let began = SimInstant::now();
             run.cluster.node(id).unwrap().service().shards().barrier(GroupId::META).await.unwrap();

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft_rt::AsyncRuntime;
+use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use unibus_client::{Client, Platform};
 use unibus_proto::files::Identity;
@@ -34,6 +34,7 @@ use crate::sim::grpc::SimPlatform;
 use crate::sim::hub::Endpoint;
 use crate::sim::random::Random;
 use crate::sim::runtime::{Handle, SimRuntime};
+use crate::sim::timer::SimInstant;
 use cluster::{Cluster, client_address};
 
 /// Longest time until a cluster of blank nodes forms, and until a healed one serves.
@@ -240,6 +241,7 @@ impl Run {
         }
         SimRuntime::sleep(Duration::from_millis(plan.load_ms)).await;
         self.heal(plan).await?;
+        let healed = SimInstant::now();
         self.load.stop.store(true, Ordering::Relaxed);
         for producer in producers {
             if SimRuntime::timeout(Duration::from_secs(90), producer).await.is_err() {
@@ -248,7 +250,7 @@ impl Run {
         }
         self.handle.note("all answered");
         self.converge().await?;
-        self.check_steady(rooms[0]).await?;
+        self.check_steady(rooms[0], healed).await?;
         self.converge().await?;
         self.handle.note("converged");
         self.drain(&readers, rooms).await?;

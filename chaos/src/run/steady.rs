@@ -19,16 +19,22 @@ use crate::sim::timer::SimInstant;
 
 /// Idle time of a period: longer than a lease and an election timeout at any distance.
 const IDLE: Duration = Duration::from_secs(3);
+/// Time after the last fault in which an election may still be its consequence: that of a failover.
+const AFTERMATH: Duration = Duration::from_secs(3);
 /// Periods in which leaderships may still be handed to nodes that have recovered.
 const HAND_OVER_PERIODS: usize = 5;
 /// Size of the large message: more than 3 s at 1 Mbit/s, which is longer than a proposal may be silent.
 const LARGE_BYTES: usize = 400_000;
 
 impl Run {
-    /// Checks I20.
-    pub(super) async fn check_steady(&self, room: RoomId) -> Result<(), Violation> {
+    /// Checks I20 on a cluster that was ready again at `healed`.
+    pub(super) async fn check_steady(&self, room: RoomId, healed: SimInstant) -> Result<(), Violation> {
         let client = self.client().await;
+        let is_aftermath = healed.elapsed() < AFTERMATH;
         let mut period = self.observe(&client, room).await?;
+        if is_aftermath && period.elections > 0 {
+            period = self.observe(&client, room).await?;
+        }
         for _ in 0..HAND_OVER_PERIODS {
             if period.new_terms == 0 || period.elections > 0 {
                 break;
