@@ -253,7 +253,12 @@ impl<P: Platform> Core<P> {
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
             if !error.is_transient() || now + pause + waits > deadline.lock().at() {
                 let error = error.or_said(said);
-                return Err(if lost { error.after_lost_attempt() } else { error });
+                return Err(match kind {
+                    // A read changes nothing, whatever became of its answer.
+                    Kind::Read => Error { outcome: Outcome::None, ..error },
+                    _ if lost => error.after_lost_attempt(),
+                    _ => error,
+                });
             }
             failover.leave(self, &node.address, &error);
             said = Some(error.clone().or_said(said));

@@ -268,6 +268,14 @@ async fn a_read_is_asked_elsewhere_while_a_node_is_silent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_without_an_answer_has_changed_nothing() {
+    let cluster = Cluster::new();
+    let client = cluster.client().await;
+    (1..=3).for_each(|node| cluster.lock().node(node).deaf = true);
+    assert_eq!(client.list_rooms(None).await.unwrap_err().outcome, Outcome::None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_asked_about_the_cluster_is_asked_elsewhere_too() {
     for question in ["nodes", "config", "topology"] {
         let cluster = Cluster::new();
