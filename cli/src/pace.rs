@@ -17,6 +17,11 @@ impl Pace {
         Self { started: Instant::now(), per_second, sent: 0 }
     }
 
+    /// Returns true if the next `count` messages are all due.
+    pub fn are_due(&self, count: usize) -> bool {
+        due_after((self.sent + count as u64).saturating_sub(1), self.per_second) <= self.started.elapsed()
+    }
+
     /// Waits until the next message is due.
     pub async fn next(&mut self) {
         let due = self.started + due_after(self.sent, self.per_second);
@@ -37,6 +42,13 @@ pub fn due_after(sent: u64, per_second: NonZeroU32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_that_became_due_during_a_slow_publish_leave_together() {
+        let pace = Pace { started: Instant::now() - Duration::from_secs(10), per_second: NonZeroU32::MIN, sent: 1 };
+        assert!(pace.are_due(10));
+        assert!(!pace.are_due(100));
+    }
 
     #[test]
     fn due_times_do_not_drift() {

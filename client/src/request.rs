@@ -261,7 +261,9 @@ impl<P: Platform> Requester<P> {
         let ask = (ASK, id, Message::default());
         let offer = talk.ask(ask, ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
         let Some(Received { user, device, producer, .. }) = offer else {
-            let message = format!("nobody was free to answer within {patience:?}; expected a replier in the room");
+            let message = format!(
+                "no replier offered to answer within {patience:?}: none is running or free, or the links need more time"
+            );
             return Err(Error::new(ErrorCode::Overloaded, message));
         };
         let request = (REQUEST, id, question.header(TO, producer.to_string()));

@@ -208,7 +208,9 @@ impl Flow {
                 Err(error) => return bad_line(error),
             };
             let mut ended = None;
-            while self.publisher.likes_many() && self.pace.is_none() && some.len() < TOGETHER_MAX && ended.is_none() {
+            let are_due = |count| self.pace.as_ref().is_none_or(|pace| pace.are_due(count));
+            while self.publisher.likes_many() && are_due(some.len() + 1) && some.len() < TOGETHER_MAX && ended.is_none()
+            {
                 match lines.next().now_or_never() {
                     Some(Ok(Some(line))) => some.push(line),
                     Some(Ok(None)) => ended = Some(Ended::Input),
@@ -232,7 +234,9 @@ impl Flow {
     /// Sends consecutive lines; `first` is the number of the first. `Some` if there is nothing more to send.
     async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<Ended> {
         if let Some(pace) = &mut self.pace {
-            pace.next().await;
+            for _ in &bodies {
+                pace.next().await;
+            }
         }
         let (sizes, at): (Vec<u64>, _) = (bodies.iter().map(|body| body.len() as u64).collect(), Instant::now());
         let message = |body| {

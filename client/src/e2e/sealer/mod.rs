@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use tokio::sync::Mutex;
+use unibus_proto::code::Outcome;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -231,6 +232,7 @@ impl<P: Platform> Sealer<P> {
     /// Publishes messages to an encrypted room, in order; returns once all are stored. If members leave meanwhile,
     /// messages that were not stored yet are sealed again for the remaining ones.
     pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
+        let handed_in = self.client.core.platform.now();
         let (mut state, mut acks) = (self.state.lock().await, vec![None; messages.len()]);
         self.attend(&mut state).await;
         self.compare(&mut state, room).await?;
@@ -242,7 +244,9 @@ impl<P: Platform> Sealer<P> {
             for some in left.chunks(SEALED_TOGETHER) {
                 let some = some.iter().map(|at| &messages[*at]).collect();
                 let epoch = state.rosters.get(&room).map(Roster::epoch);
-                let sealed = self.seal(&mut state, &mut records, room, some).await?;
+                let sealed = self.seal(&mut state, &mut records, room, some, handed_in).await;
+                let has_sent = !receipts.is_empty() || left.len() < messages.len();
+                let sealed = if has_sent { sealed.map_err(after_sending)? } else { sealed? };
                 if !receipts.is_empty() && state.rosters.get(&room).map(Roster::epoch) != epoch {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
@@ -268,7 +272,7 @@ impl<P: Platform> Sealer<P> {
                     state.stored.insert(room, (session, index, ack.sequence.0));
                 }
                 if std::mem::take(&mut state.has_new_keys) {
-                    self.back_up().await?;
+                    self.back_up().await.map_err(after_sending)?;
                 }
                 return Ok(acks);
             }
@@ -283,13 +287,15 @@ impl<P: Platform> Sealer<P> {
         records: &mut Records<'_, P>,
         room: RoomId,
         messages: Vec<&Message>,
+        handed_in: Duration,
     ) -> Result<Vec<Message>, Error> {
         let (identity, cluster) = (self.client.identity(), self.client.cluster_id());
         let platform = &self.client.core.platform;
         let (now, now_ms) = (platform.now(), platform.wall_ms());
         let place = OutboundSession::place(room);
         let mut sealing = OutboundSession::load(records, room)?.filter(|sealing| sealing.is_young(now_ms));
-        let is_fresh = sealing.is_some() && state.checked.get(&room).is_some_and(|at| now - *at < FRESH);
+        // Measured at the start of the publish: at a distance, the check itself takes longer than it stays fresh.
+        let is_fresh = sealing.is_some() && state.checked.get(&room).is_some_and(|at| handed_in < *at + FRESH);
         let recipients = if is_fresh { None } else { Some(self.recipients(state, records, room).await?) };
         let roster = &state.rosters[&room];
         if let Some(recipients) = &recipients {
@@ -372,6 +378,11 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(None)
     }
+}
+
+/// Corrects the error of a step that changed nothing itself, but came after messages were sent.
+fn after_sending(error: Error) -> Error {
+    Error { outcome: Outcome::Unknown, ..error }
 }
 
 /// The record of the room that a subject stands for.
