@@ -85,6 +85,11 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
+/// The number of messages of the named producer.
+fn named_messages(plan: &Plan) -> u64 {
+    plan.load_ms / 200
+}
+
 pub(crate) fn liveness(what: String) -> Violation {
     Violation { invariant: LIVENESS, what }
 }
@@ -243,9 +248,13 @@ impl Run {
         self.heal(plan).await?;
         let healed = SimInstant::now();
         self.load.stop.store(true, Ordering::Relaxed);
+        // The named producer sends each of its messages twice, one at a time, perhaps through a follower.
+        let routes = self.cluster.hub().geography().routes();
+        let round_trip_ms = routes.iter().map(|route| route.round_trip_ms).max().unwrap_or(0);
+        let patience = Duration::from_millis((4 * named_messages(plan) * round_trip_ms).max(90_000));
         for producer in producers {
-            if SimRuntime::timeout(Duration::from_secs(90), producer).await.is_err() {
-                return Err(liveness("a producer has no answer 90 s after everything was healed".into()));
+            if SimRuntime::timeout(patience, producer).await.is_err() {
+                return Err(liveness(format!("a producer has no answer {patience:?} after everything was healed")));
             }
         }
         self.handle.note("all answered");
@@ -396,7 +405,7 @@ impl Run {
             }));
         }
         let domain = self.handle.open_domain("p-named");
-        let (run, room, count) = (self.clone(), rooms[0], plan.load_ms / 200);
+        let (run, room, count) = (self.clone(), rooms[0], named_messages(plan));
         running.push(self.handle.spawn_in(domain, async move {
             let client = run.load.connect(&run.platform(300), &run.identity, None).await;
             workload::repeat(run.load.clone(), client, room, count).await;
