@@ -1,5 +1,4 @@
 //! The client port, the local socket and the admin port over real sockets.
-#![allow(clippy::disallowed_methods)] // Real sockets and time.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,4 @@
 //! The peer port over real QUIC on loopback: accepted peers, and the frames that arrive.
-#![allow(clippy::disallowed_methods)] // Real sockets and time.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};

@@ -1,5 +1,4 @@
 //! `unibus-node` as a process: `dev` starts, heals, stops and resumes; errors name the remedy.
-#![allow(clippy::disallowed_methods)] // Real processes and time.
 
 use std::ffi::OsStr;
 use std::fs;

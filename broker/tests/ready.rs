@@ -1,6 +1,5 @@
 //! `/readyz` and `/metrics` of three processes: two are killed, and one listens at another address than the others
 //! know.
-#![allow(clippy::disallowed_methods)] // Real processes and time.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! `unibus-node plan --send` with an `ssh` that runs the commands in a folder for each host.
-#![allow(clippy::disallowed_methods)] // Real processes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

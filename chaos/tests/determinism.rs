@@ -73,10 +73,8 @@ fn leaders_are_spread_clients_go_to_them_and_a_node_that_comes_back_gets_its_own
 }
 
 #[test]
+#[cfg(not(feature = "mutants"))]
 fn a_planted_bug_needs_a_build_that_has_it() {
-    if cfg!(feature = "mutants") {
-        return;
-    }
     let mut command = Command::new(env!("CARGO_BIN_EXE_unibus-chaos"));
     let output = command.args(["sim", "--seed", "1", "--mutant", "ack-before-fsync"]).output();
     assert_eq!(output.expect("the binary was built for this test").status.code(), Some(3));

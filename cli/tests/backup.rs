@@ -1,17 +1,13 @@
 //! Tests of backups with real nodes: to a folder and a pipe, and from earlier releases. `kept/make` adds the backup of a
 //! release.
 
-#![allow(clippy::disallowed_methods, reason = "a test of real programs in real time")]
-
-mod dev;
-
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use dev::{Dev, environment, node};
+use crate::dev::{Dev, environment, node};
 use unibus_broker::commands::dev::loopback::Ports;
 use unibus_client::proto::backup::BackupDir;
 use unibus_client::proto::files::{Identity, Profile};

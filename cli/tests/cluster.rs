@@ -1,15 +1,11 @@
 //! Tests of the program against a cluster of three real nodes: remedies and next steps are executed as printed, and
 //! their effect is checked.
 
-#![allow(clippy::disallowed_methods, reason = "a test of real programs in real time")]
-
-mod dev;
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use dev::{Dev, environment, until};
+use crate::dev::{Dev, environment, until};
 use serde_json::Value;
 
 /// The command that an error ends with; an explanation may follow after three spaces.

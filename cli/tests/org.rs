@@ -1,10 +1,6 @@
 //! Tests of `export` and `apply` against three real nodes.
 
-#![allow(clippy::disallowed_methods, reason = "a test of real programs in real time")]
-
-mod dev;
-
-use dev::Dev;
+use crate::dev::Dev;
 
 const WANTED: &str = r#"
 [grants.bob]

@@ -1,13 +1,9 @@
 //! Tests that execute the steps that the programs print, and use the cluster after each.
 
-#![allow(clippy::disallowed_methods, reason = "a test of real programs in real time")]
-
-mod dev;
-
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use dev::{Dev, environment, until};
+use crate::dev::{Dev, environment, until};
 
 /// The commands in an output: each on a line of its own, indented by two spaces.
 fn printed(said: &str) -> Vec<String> {

@@ -3,13 +3,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test of real programs in real time")]
 
-#[path = "dev/mod.rs"]
 mod dev;
 #[allow(dead_code, reason = "shared with the other tests of the gate")]
 #[path = "gate/http.rs"]
 mod http;
 #[allow(dead_code, reason = "shared with the other tests of real programs")]
-#[path = "live/node.rs"]
 mod node;
 
 use std::collections::BTreeSet;

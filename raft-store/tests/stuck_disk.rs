@@ -1,17 +1,11 @@
 //! The behaviour of a store while the write-ahead log's disk does not complete a sync.
 
-#[path = "../machine/tests/common/mod.rs"]
-mod common;
-mod held;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Person, publish};
-use held::{HeldEnv, Hold};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use prost::Message;
@@ -26,6 +20,9 @@ use unibus_raft_store::testing::crash::CrashEnv;
 use unibus_raft_store::types::{self, Entry, Member, log_id};
 use unibus_raft_store::wal::{Form, GroupLog, LogEntry, Wal, WalConfig};
 use unibus_raft_store::{Identity, Store, StoreConfig};
+
+use crate::common::{Person, publish};
+use crate::held::{HeldEnv, Hold};
 
 const OWNER: FileOwner = FileOwner { cluster: ClusterId([7; 16]), group: GroupId(1) };
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -12,7 +12,9 @@ use unibus_broker::env::ProductionEnv;
 use unibus_broker::node::{Node, NodeError};
 use unibus_proto::id::NodeId;
 
-use crate::real::{Cluster, NODES, PATIENCE, Running, assert_one_cluster, node_config, registry, until, until_ready};
+use crate::nodes::real::{
+    Cluster, NODES, PATIENCE, Running, assert_one_cluster, node_config, registry, until, until_ready,
+};
 
 /// Starts the nodes in a random order with random pauses; some crash and are restarted.
 fn form(seed: u64) {

@@ -14,7 +14,7 @@ use unibus_broker::setup::plan::{self, Host, Tuning};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::{NodeState, ReplaceNodeRequest};
 
-use crate::real::{self, Cluster, NODES, Running, until, until_ready};
+use crate::nodes::real::{self, Cluster, NODES, Running, until, until_ready};
 
 fn free_port() -> u16 {
     UdpSocket::bind("127.0.0.1:0").expect("bound").local_addr().expect("bound").port()

@@ -4,8 +4,8 @@ use unibus_broker::service::Caller;
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::{Instant, now, timeout};
 
-use crate::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
+use crate::service::net::HubEnv;
 
 /// More than the 256 entries after which replicas exchange their state hashes.
 const MESSAGES: u64 = 300;

@@ -5,7 +5,7 @@ use unibus_proto::audit::check_chain;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, unique};
+use crate::service::cluster::{Cluster, unique};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_admins_do_is_chained_with_who_what_whom_result_and_origin() {

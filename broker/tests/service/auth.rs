@@ -6,7 +6,7 @@ use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::*;
 
-use crate::cluster::{
+use crate::service::cluster::{
     CLUSTER, Cluster, User, add_user, claims, eventually, identity, sign_in_with_list, signed, unique,
 };
 

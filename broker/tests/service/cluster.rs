@@ -21,7 +21,7 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Clock, Instant, Rng, now, sleep, timeout};
 use unibus_raft_store::testing::SeededRng;
 
-use crate::net::{Hub, HubEnv};
+use crate::service::net::{Hub, HubEnv};
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// Time limit for every condition that a test waits for.

@@ -9,7 +9,7 @@ use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, PATIENCE, User, add_user, by_subject, earliest, identity, shard_of};
+use crate::service::cluster::{Cluster, PATIENCE, User, add_user, by_subject, earliest, identity, shard_of};
 
 async fn put(user: &User, room: &Room, settings: ConsumerSettings) -> PutConsumerResponse {
     let start = StartFrom { from: Some(start_from::From::Earliest(Earliest {})) };
@@ -234,8 +234,9 @@ async fn messages_with_the_same_header_go_to_one_worker_after_another() {
     alice.service.publish(&alice.caller, request).await.unwrap();
     let there = alice.at(cluster.service(2)).await;
     let bodies = |found: Vec<(u64, String, u32)>| found.into_iter().map(|(_, body, _)| body).collect::<Vec<_>>();
-    // Of two entries from 0 on, one is the creation of the room.
-    assert_eq!(bodies(fetch(&there, &room, 2, PATIENCE).await.unwrap()), ["a1"]);
+    // Of two entries from 0 on, one is the creation of the room. A fetch that does not wait sees all that is committed;
+    // one that waits may find only the creation at first, and then take two messages.
+    assert_eq!(bodies(fetch(&there, &room, 2, Duration::ZERO).await.unwrap()), ["a1"]);
     assert_eq!(bodies(fetch(&alice, &room, 1, PATIENCE).await.unwrap()), ["b1"], "it looks further than it was asked");
     assert_eq!(bodies(fetch(&alice, &room, 9, PATIENCE).await.unwrap()), ["none"]);
     assert_eq!(fetch(&alice, &room, 9, Duration::ZERO).await, Ok(vec![]));

@@ -5,7 +5,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::files::JoinToken;
 use unibus_proto::v1::{AttendEnrollmentRequest, EnrollRequest, NodeAdmission, NodeApplication};
 
-use crate::cluster::Cluster;
+use crate::service::cluster::Cluster;
 
 fn token(seed: u8) -> JoinToken {
     JoinToken::generate("CA".into(), vec!["n1:7400".into()], |bytes| bytes.fill(seed))

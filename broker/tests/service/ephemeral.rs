@@ -12,8 +12,10 @@ use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
 
-use crate::cluster::{CLUSTER, Cluster, PATIENCE, Reader, User, earliest, eventually, id_of, latest, shard_of, unique};
-use crate::net::HubEnv;
+use crate::service::cluster::{
+    CLUSTER, Cluster, PATIENCE, Reader, User, earliest, eventually, id_of, latest, shard_of, unique,
+};
+use crate::service::net::HubEnv;
 
 const EPHEMERAL: RoomPolicy =
     RoomPolicy { encrypt: false, persist: false, sign: false, share_history: false, retention: None };

@@ -8,11 +8,11 @@ use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
 
-use crate::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
+use crate::service::net::HubEnv;
 
 /// Publishes until the message is stored, with the same ids each time, as an SDK does.
-async fn publish_through(user: &crate::cluster::User, room: &Room, number: u64) -> Outcome {
+async fn publish_through(user: &crate::service::cluster::User, room: &Room, number: u64) -> Outcome {
     let start = now::<HubEnv>();
     loop {
         match user.publish(room, number, &[&number.to_string()]).await {

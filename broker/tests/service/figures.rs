@@ -7,8 +7,8 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 
-use crate::cluster::{Cluster, User, by_subject, earliest, eventually_async, identity};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, User, by_subject, earliest, eventually_async, identity};
+use crate::service::net::HubEnv;
 
 const NAME: &str = "work";
 

@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use unibus_broker::service::Caller;
 use unibus_proto::v1::*;
 
-use crate::cluster::{CLUSTER, Cluster, User, claims, identity, sign_key};
+use crate::service::cluster::{CLUSTER, Cluster, User, claims, identity, sign_key};
 
 const TRIES: usize = 10_000;
 

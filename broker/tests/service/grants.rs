@@ -10,8 +10,8 @@ use unibus_proto::log::{GrantChange, proposal::Command};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
 
-use crate::cluster::{Cluster, User, earliest, eventually, latest, unique};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, User, earliest, eventually, latest, unique};
+use crate::service::net::HubEnv;
 
 fn grant(filter: &str, rights: &[Right]) -> Option<Grant> {
     Some(Grant { filter: filter.into(), rights: rights.iter().map(|&right| right.into()).collect() })

@@ -23,8 +23,8 @@ use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, User, add_user, identity, shard_of};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, PATIENCE, User, add_user, identity, shard_of};
+use crate::service::net::HubEnv;
 
 /// A body that never ends.
 struct Endless;
@@ -100,7 +100,7 @@ async fn a_publish_stream_answers_in_order_and_survives_a_bad_request() {
 
     let subscribe = SubscribeRequest {
         filter: "ops.stream".into(),
-        start: Some(StartFrom { from: Some(crate::cluster::earliest()) }),
+        start: Some(StartFrom { from: Some(crate::service::cluster::earliest()) }),
         until_end: true,
         ..SubscribeRequest::default()
     };
@@ -287,7 +287,7 @@ async fn what_a_connection_announces_is_served() {
     let cluster = Cluster::start(1).await;
     let alice = cluster.user("alice", 1).await;
     let room = alice.create("jobs.in").await;
-    let (room, name) = (Some(crate::cluster::by_subject(&room.subject)), String::from("work"));
+    let (room, name) = (Some(crate::service::cluster::by_subject(&room.subject)), String::from("work"));
     let put = PutConsumerRequest { room: room.clone(), name: name.clone(), ..PutConsumerRequest::default() };
     alice.service.put_consumer(&alice.caller, put).await.unwrap();
 

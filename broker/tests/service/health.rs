@@ -8,8 +8,8 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::env::{Instant, now, sleep, spawn};
 
-use crate::cluster::{Cluster, eventually, shard_of, unique};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, eventually, shard_of, unique};
+use crate::service::net::HubEnv;
 
 /// Time within which the last of three nodes reports the loss of the others, on a busy machine.
 const NOTICED: Duration = Duration::from_secs(7);

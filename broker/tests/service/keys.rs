@@ -8,8 +8,8 @@ use unibus_proto::id::NodeId;
 use unibus_proto::log::{DeviceListPut, proposal::Command};
 use unibus_proto::v1::*;
 
-use crate::cluster::{CLUSTER, Cluster, User, by_subject, eventually, id_of, shard_of, unique};
-use crate::ephemeral::revoke_device;
+use crate::service::cluster::{CLUSTER, Cluster, User, by_subject, eventually, id_of, shard_of, unique};
+use crate::service::ephemeral::revoke_device;
 
 async fn publish_key(owner: &User, key_id: u64) {
     let identity = &owner.identity;

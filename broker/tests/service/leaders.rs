@@ -8,8 +8,8 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
 
-use crate::cluster::{Cluster, TestService, eventually, shard_of};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, TestService, eventually, shard_of};
+use crate::service::net::HubEnv;
 
 fn leader(service: &TestService, group: u32) -> Option<NodeId> {
     service.shards().group(GroupId(group)).unwrap().leader()

@@ -14,8 +14,8 @@ use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, Rng, now, sleep, spawn};
 use unibus_raft_store::testing::SeededRng;
 
-use crate::cluster::{Cluster, PATIENCE, TestService, User, earliest, eventually, unique};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, PATIENCE, TestService, User, earliest, eventually, unique};
+use crate::service::net::HubEnv;
 
 fn replace(node: &str, with: &str) -> ReplaceNodeRequest {
     ReplaceNodeRequest { request_id: unique(16), node: node.into(), with: with.into() }

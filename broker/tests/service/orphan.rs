@@ -13,8 +13,8 @@ use unibus_raft_store::stream::open_stream;
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Identity, Store};
 
-use crate::cluster::{CLUSTER, eventually, node_config, plan, sign_key};
-use crate::net::{Hub, HubEnv};
+use crate::service::cluster::{CLUSTER, eventually, node_config, plan, sign_key};
+use crate::service::net::{Hub, HubEnv};
 
 const INITIALIZER: NodeId = NodeId(1);
 

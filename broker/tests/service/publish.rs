@@ -9,7 +9,7 @@ use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, by_subject, eventually};
+use crate::service::cluster::{Cluster, by_subject, eventually};
 
 fn outcome(response: &PublishResponse) -> &Outcome {
     response.outcomes[0].outcome.as_ref().unwrap()

@@ -6,7 +6,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::files::Identity;
 use unibus_proto::v1::*;
 
-use crate::cluster::{CLUSTER, Cluster, User, add_user, by_subject, fingerprint, identity, latest, unique};
+use crate::service::cluster::{CLUSTER, Cluster, User, add_user, by_subject, fingerprint, identity, latest, unique};
 
 async fn admin(cluster: &Cluster, name: &str, node: usize) -> User {
     let identity = identity(name);

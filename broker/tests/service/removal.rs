@@ -8,9 +8,9 @@ use unibus_proto::log::{RosterAppend, reply::Reply};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
 
-use crate::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, latest, shard_of};
-use crate::net::HubEnv;
-use crate::retention::segment_files;
+use crate::service::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, latest, shard_of};
+use crate::service::net::HubEnv;
+use crate::service::retention::segment_files;
 
 async fn remove(user: &User, room: &Room) -> u64 {
     let request = user.close_request(room).await;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, shard_of};
+use crate::service::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, shard_of};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
 

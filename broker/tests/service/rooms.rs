@@ -5,7 +5,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, by_subject, eventually, id_of, identity};
+use crate::service::cluster::{Cluster, by_subject, eventually, id_of, identity};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_room_is_created_once() {
@@ -121,9 +121,11 @@ async fn members_are_listed_in_pages_and_only_users_can_be_added() {
         actor_list_version: 1,
         ..RosterEvent::default()
     };
-    let signed = Signed::sign(crate::cluster::CLUSTER, &event, &[&alice.identity.device_key]);
-    let append =
-        AppendRosterRequest { event: Some(signed), actor: Some(alice.identity.actor_proof(crate::cluster::CLUSTER)) };
+    let signed = Signed::sign(crate::service::cluster::CLUSTER, &event, &[&alice.identity.device_key]);
+    let append = AppendRosterRequest {
+        event: Some(signed),
+        actor: Some(alice.identity.actor_proof(crate::service::cluster::CLUSTER)),
+    };
     let refused = alice.service.append_roster(&alice.caller, append).await.expect_err("no user").code;
     assert_eq!(refused, ErrorCode::UserNotFound);
 }

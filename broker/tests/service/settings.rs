@@ -8,8 +8,8 @@ use unibus_proto::id::NodeId;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, eventually, node_config, plan, sign_key};
-use crate::net::{Hub, HubEnv};
+use crate::service::cluster::{Cluster, PATIENCE, eventually, node_config, plan, sign_key};
+use crate::service::net::{Hub, HubEnv};
 
 const OTHER: u64 = 1 << 20;
 

@@ -17,8 +17,8 @@ use unibus_raft_store::env::{Instant, now, sleep, spawn};
 use unibus_raft_store::space::SpaceMarks;
 use unibus_raft_store::testing::FREE_BYTES_FILE;
 
-use crate::cluster::{Cluster, User, add_user, earliest, eventually, identity, shard_of, unique};
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, User, add_user, earliest, eventually, identity, shard_of, unique};
+use crate::service::net::HubEnv;
 
 /// Below the low mark, above the reserve.
 const LOW: u64 = 256 << 20;

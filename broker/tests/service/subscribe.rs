@@ -5,7 +5,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
 
-use crate::cluster::{Cluster, User, add_user, earliest, identity, latest};
+use crate::service::cluster::{Cluster, User, add_user, earliest, identity, latest};
 
 /// Publishes `count` messages one by one, from `first` on.
 fn publish_in_background(user: &User, room: &Room, first: u64, count: u64) -> tokio::task::JoinHandle<()> {
@@ -138,7 +138,7 @@ async fn it_starts_where_it_is_told() {
     for number in 1..=5u64 {
         times.push(alice.publish(&room, number, &[&number.to_string()]).await.unwrap().time_ms);
         tokio::task::yield_now().await;
-        unibus_raft_store::env::sleep::<crate::net::HubEnv>(std::time::Duration::from_millis(3)).await;
+        unibus_raft_store::env::sleep::<crate::service::net::HubEnv>(std::time::Duration::from_millis(3)).await;
     }
     let first = async |from| alice.subscribe("ops.start", from).await.unwrap().messages(1).await[0].1;
     assert_eq!(first(start_from::From::Sequence(3)).await, 3);
@@ -164,7 +164,7 @@ async fn open_streams_end_when_the_user_is_revoked_or_the_node_stops() {
     bob.create("ops.b").await;
     let mut of_alice = alice.subscribe("ops.a", latest()).await.unwrap();
     let mut of_bob = bob.subscribe("ops.>", latest()).await.unwrap();
-    let revoke = RevokeUserRequest { request_id: crate::cluster::unique(16), handle: "alice".into() };
+    let revoke = RevokeUserRequest { request_id: crate::service::cluster::unique(16), handle: "alice".into() };
     alice.service.revoke_user(&Caller::Local, revoke).await.unwrap();
     assert_eq!(of_alice.drain().await.1.expect("revoked").code, ErrorCode::Forbidden);
     bob.service.stop();

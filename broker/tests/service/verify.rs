@@ -6,7 +6,7 @@ use unibus_broker::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 
-use crate::cluster::{Cluster, eventually};
+use crate::service::cluster::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_are_compared_at_one_index_idle_and_under_load() {

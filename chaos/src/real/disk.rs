@@ -197,10 +197,9 @@ mod tests {
     use crate::real::doctor;
 
     #[test]
+    #[ignore = "needs root and loop devices; `.ci/run` runs it where they exist"]
     fn what_was_synced_outlives_a_power_cut_and_nothing_else_does() {
-        if let Err(why) = doctor::loop_disks() {
-            return eprintln!("SKIPPED: {why}");
-        }
+        doctor::loop_disks().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut disk = LoopDisk::create(dir.path(), "d", 64 << 20).unwrap();
         let (kept, lost) = (disk.path().join("kept"), disk.path().join("lost"));
@@ -216,10 +215,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and loop devices; `.ci/run` runs it where they exist"]
     fn a_full_disk_takes_nothing_until_it_is_freed() {
-        if let Err(why) = doctor::loop_disks() {
-            return eprintln!("SKIPPED: {why}");
-        }
+        doctor::loop_disks().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let disk = LoopDisk::create(dir.path(), "d", 64 << 20).unwrap();
         let taken = disk.fill(0).unwrap();

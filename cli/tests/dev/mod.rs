@@ -43,11 +43,16 @@ impl Dev {
     }
 
     /// Like [`start_in`](Self::start_in), with this `unibus-node`.
-    pub fn start_program(mut program: Command, home: Rc<tempfile::TempDir>, folder: &str) -> Self {
+    pub fn start_program(program: Command, home: Rc<tempfile::TempDir>, folder: &str) -> Self {
+        Self::start_command(program, "dev", home, folder)
+    }
+
+    /// Like [`start_program`](Self::start_program), with `dev` or `demo` as the command.
+    pub fn start_command(mut program: Command, command: &str, home: Rc<tempfile::TempDir>, folder: &str) -> Self {
         let log = home.path().join(format!("{folder}.log"));
         let file = fs::File::create(&log).unwrap();
         let process = environment(&mut program, home.path())
-            .args(["dev", "--dir", folder])
+            .args([command, "--dir", folder])
             .stdin(Stdio::null())
             .stdout(file.try_clone().unwrap())
             .stderr(file)

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 use serde_json::Value;
 
-use crate::http::{Answer, Gate, request};
+use crate::gate::http::{Answer, Gate, request};
 use crate::node::{Node, until};
 
 const SECRET: &str = "It's a Secret to Everybody";

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::http::{Gate, request};
+use crate::gate::http::{Gate, request};
 use crate::node::{Node, read_until, until};
 
 #[test]

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 
-use crate::http::Gate;
+use crate::gate::http::Gate;
 use crate::node::{Node, read_until};
 
 #[test]

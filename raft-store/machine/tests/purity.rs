@@ -50,13 +50,8 @@ fn no_dependency_reads_clock_disk_net_or_randomness() {
 
 /// A module's imports are the functions that it needs from a host; there must be none.
 #[test]
+#[ignore = "needs the target wasm32-unknown-unknown; `.ci/full portable` runs it"]
 fn it_builds_for_wasm_without_imports() {
-    let sysroot = Command::new("rustc").args(["--print", "sysroot"]).output().expect("rustc runs");
-    let sysroot = PathBuf::from(String::from_utf8(sysroot.stdout).unwrap().trim());
-    if !sysroot.join("lib/rustlib").join(TARGET).exists() {
-        println!("SKIPPED it_builds_for_wasm_without_imports: target {TARGET} is not installed (rustup target add)");
-        return;
-    }
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("wasm");
     let manifest = write_probe(&folder);
     let target = folder.join("target");

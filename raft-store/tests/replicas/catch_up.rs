@@ -11,7 +11,7 @@ use unibus_raft_store::testing::FREE_BYTES_FILE;
 use unibus_raft_store::wal::WalConfig;
 
 use crate::common::{Person, publish, room_id};
-use crate::lab::{self, Lab, LabEnv, SHARD, eventually};
+use crate::replicas::lab::{self, Lab, LabEnv, SHARD, eventually};
 
 const ROOM: &str = "agent.scout.in";
 /// More than one block of a file and more than one chunk of the transfer.

@@ -9,7 +9,7 @@ use unibus_raft_store::env::sleep;
 use unibus_raft_store::error::Barred;
 
 use crate::common::{Person, publish, room_id};
-use crate::lab::{Lab, LabEnv, SHARD, eventually};
+use crate::replicas::lab::{Lab, LabEnv, SHARD, eventually};
 
 const ROOM: &str = "agent.scout.in";
 /// Time after which nodes have told each other the lengths of their logs, which they do once a second.

@@ -14,7 +14,7 @@ use unibus_raft_store::env::sleep;
 use unibus_raft_store::{RaftTiming, Role, StoreConfig};
 
 use crate::common::{Person, publish};
-use crate::lab::{self, Lab, LabEnv, SHARD};
+use crate::replicas::lab::{self, Lab, LabEnv, SHARD};
 
 const ROOM: &str = "agent.scout.in";
 

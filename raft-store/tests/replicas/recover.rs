@@ -9,7 +9,7 @@ use unibus_proto::v1::NodeState;
 use unibus_raft_store::StoreConfig;
 
 use crate::common::{Person, publish, room_id};
-use crate::lab::{CLUSTER, Lab, META, SHARD};
+use crate::replicas::lab::{CLUSTER, Lab, META, SHARD};
 
 const ROOM: &str = "agent.scout.in";
 

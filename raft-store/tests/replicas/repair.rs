@@ -10,7 +10,7 @@ use unibus_raft_store::file_hash::BLOCK_BYTES;
 use unibus_raft_store::wal::WalConfig;
 
 use crate::common::{Person, publish, room_id};
-use crate::lab::{Lab, SHARD, eventually};
+use crate::replicas::lab::{Lab, SHARD, eventually};
 
 const ROOM: &str = "agent.scout.in";
 const MESSAGES: u64 = 400;

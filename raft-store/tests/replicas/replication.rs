@@ -16,7 +16,7 @@ use unibus_raft_store::stream::{StreamError, accept_stream, open_stream, open_st
 use unibus_raft_store::{Identity, ProposeError, RaftTiming, StoreConfig};
 
 use crate::common::{self, Person, publish, room_id};
-use crate::lab::{self, CLUSTER, Hub, Lab, LabEnv, META, SHARD};
+use crate::replicas::lab::{self, CLUSTER, Hub, Lab, LabEnv, META, SHARD};
 
 const ROOM: &str = "agent.scout.in";
 

@@ -13,7 +13,7 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now};
 
 use crate::common::{Person, publish, room_id};
-use crate::lab::{self, Lab, LabEnv, SHARD};
+use crate::replicas::lab::{self, Lab, LabEnv, SHARD};
 
 const ROOM: &str = "agent.scout.in";
 

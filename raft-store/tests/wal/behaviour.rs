@@ -13,7 +13,7 @@ use unibus_raft_store::wal::frame::{BLOCK, Record, decode_head};
 use unibus_raft_store::wal::recover::file_name;
 use unibus_raft_store::wal::{Form, GroupLog, LogEntry, Wal, WalConfig, WalError};
 
-use crate::model::{CLUSTER, DIR, Logs, Step, completion, expect, logs_shown, open, perform, vote};
+use crate::wal::model::{CLUSTER, DIR, Logs, Step, completion, expect, logs_shown, open, perform, vote};
 
 fn small() -> WalConfig {
     WalConfig { file_bytes: 8 << 10, tail_bytes: 1 << 10, spare_files: 1, ..WalConfig::default() }

@@ -7,7 +7,7 @@ use unibus_raft_store::env::{Env, sleep};
 use unibus_raft_store::testing::crash::CrashEnv;
 use unibus_raft_store::wal::WalConfig;
 
-use crate::model::{Script, logs_shown, open};
+use crate::wal::model::{Script, logs_shown, open};
 
 const STEPS: u64 = 40;
 

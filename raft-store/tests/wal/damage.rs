@@ -10,7 +10,7 @@ use unibus_raft_store::wal::WalConfig;
 use unibus_raft_store::wal::frame::{Record, decode_head};
 use unibus_raft_store::wal::recover::{Corrected, Damage, Recovered, Replay};
 
-use crate::model::{CLUSTER, History, Script, logs_of};
+use crate::wal::model::{CLUSTER, History, Script, logs_of};
 
 type Images = BTreeMap<u64, Vec<u8>>;
 

@@ -12,7 +12,7 @@ use unibus_raft_store::testing::crash::CrashEnv;
 use unibus_raft_store::types::log_id;
 use unibus_raft_store::wal::{Form, GroupLog, LogEntry, Wal, WalConfig};
 
-use crate::model::{CLUSTER, DIR, Script, completion, logs_shown, open, vote};
+use crate::wal::model::{CLUSTER, DIR, Script, completion, logs_shown, open, vote};
 
 const STEPS: u64 = 40;
 const PATIENCE: Duration = Duration::from_secs(20);

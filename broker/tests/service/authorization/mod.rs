@@ -97,7 +97,7 @@ async fn handles_and_subjects_with_path_tricks_are_refused_as_invalid() {
     let world = World::new().await;
     for name in ["../host", "a/b", "/etc/passwd", "a\\b", "..", "a..b", "a\0b", "a%2fb", "a b", "a\nb", "\u{202e}a", ""]
     {
-        let room = Some(crate::cluster::by_subject(name));
+        let room = Some(crate::service::cluster::by_subject(name));
         let handle_too = !matches!(name, "a..b");
         let CreateRoomRequest { event, actor } = world.host.create_request(name);
         let requests = [

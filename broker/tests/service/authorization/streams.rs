@@ -12,9 +12,9 @@ use unibus_raft_store::env::timeout;
 
 use super::code;
 use super::wire::{Credential, open};
-use crate::cluster::{Cluster, PATIENCE, User, latest, unique};
-use crate::ephemeral::revoke_device;
-use crate::net::HubEnv;
+use crate::service::cluster::{Cluster, PATIENCE, User, latest, unique};
+use crate::service::ephemeral::revoke_device;
+use crate::service::net::HubEnv;
 
 #[derive(Clone, Copy, Debug)]
 enum Loss {

@@ -13,10 +13,10 @@ use unibus_proto::v1::*;
 use unibus_raft_store::env::Clock;
 
 use super::wire::Credential;
-use crate::cluster::{
+use crate::service::cluster::{
     CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, identity, sign_key, signed, unique,
 };
-use crate::ephemeral::revoke_device;
+use crate::service::ephemeral::revoke_device;
 
 /// A room that does not exist. Its name is as long as [`OTHER`], so that answers can be compared byte for byte.
 pub const ABSENT: &str = "secret.void";
@@ -271,7 +271,7 @@ impl World {
 
     /// Replaces the names of the forbidden room in a text by those of the absent one.
     pub fn as_if_absent(&self, text: &str) -> String {
-        let id = |room: &Room| crate::cluster::id_of(room).to_string();
+        let id = |room: &Room| crate::service::cluster::id_of(room).to_string();
         text.replace(&id(&self.other), &id(&self.absent)).replace(OTHER, ABSENT)
     }
 }

@@ -1,8 +1,5 @@
 //! Several stores over an in-memory network.
 
-#[path = "../../machine/tests/common/mod.rs"]
-mod common;
-
 mod catch_up;
 mod lab;
 mod old_copies;

@@ -1,5 +1,4 @@
 //! Turns a list of hosts into folders that start; and the reasons for which configurations are refused.
-#![allow(clippy::disallowed_methods)] // Files and ports of this machine.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

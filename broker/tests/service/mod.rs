@@ -1,7 +1,5 @@
 //! The service of real nodes over an in-process network: the promises of the API, without sockets.
 
-#![allow(clippy::disallowed_methods, reason = "these tests run on tokio, not in the simulator")]
-
 mod agreement;
 mod audit;
 mod auth;

@@ -1,7 +1,5 @@
 //! Tests of the program as a process: exit codes, streams, files. No server is needed.
 
-#![allow(clippy::disallowed_methods, reason = "a test of a real program in real time")]
-
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -11,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-#[path = "../../proto/tests/forms/mod.rs"]
-mod forms;
+use crate::forms;
 
 struct Home(tempfile::TempDir);
 

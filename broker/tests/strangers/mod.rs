@@ -1,6 +1,5 @@
 //! Certificates and peers that must be rejected in the handshake, as any host can connect: at the peer port, by a
 //! node that dials, and by clients. Every case is compared with a valid certificate shown in the same way.
-#![allow(clippy::disallowed_methods)] // Real sockets and time.
 
 mod hello;
 mod shown;

@@ -1,0 +1,14 @@
+//! The tests of `unibusctl`. They are one program, so that tests that wait run side by side.
+#![allow(clippy::disallowed_methods, reason = "these tests run real programs in real time")]
+
+mod backup;
+mod cluster;
+mod dev;
+#[path = "../../proto/tests/forms/mod.rs"]
+mod forms;
+mod gate;
+mod live;
+mod node;
+mod offline;
+mod org;
+mod steps;
