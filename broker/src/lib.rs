@@ -19,6 +19,7 @@ pub mod delivery;
 pub mod env;
 pub mod failure;
 pub mod node;
+mod os;
 pub mod service;
 pub mod setup;
 pub mod shard;

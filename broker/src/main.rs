@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    unibus_broker::commands::program::main()
+    unibus_broker::commands::program::main_with_version(&unibus_proto::version::with_commit(unibus_commit::commit!()))
 }

@@ -2,6 +2,8 @@
 
 use std::ffi::OsString;
 
+use unibus_proto::input::text::shell_word;
+
 /// Longest command that is repeated in full, in characters; of a longer one the long words are omitted.
 const SHOWN_MAX: usize = 400;
 
@@ -61,23 +63,14 @@ impl Again {
 
     /// The command in shell syntax.
     pub fn line(&self) -> String {
-        let words = self.0.iter().map(|word| quoted(word));
+        let words = self.0.iter().map(|word| shell_word(word));
         let line = std::iter::once("unibusctl".to_owned()).chain(words).collect::<Vec<_>>().join(" ");
         if line.len() <= SHOWN_MAX {
             return line;
         }
         let is_short = |word: &&String| word.len() < 80;
-        let words = self.0.iter().filter(is_short).map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
+        let words = self.0.iter().filter(is_short).map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
         format!("the same command (long arguments are omitted here): unibusctl {words}")
-    }
-}
-
-/// Quotes a word for a shell if necessary.
-fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_./:=@%+,-".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 

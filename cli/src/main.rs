@@ -23,6 +23,7 @@ mod key_store;
 mod ledger;
 mod lines;
 mod mcp;
+mod os;
 mod output;
 mod pace;
 mod parse;

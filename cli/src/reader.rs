@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::ioctl_fionread;
-use rustix::pipe::fcntl_getpipe_size;
 
 /// Time for which the pipe is polled: a waiting reader takes its input by then, and longer polling costs more than a
 /// pause.
@@ -18,8 +17,6 @@ const SPIN: Duration = Duration::from_micros(200);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Interval for checking an idle pipe: a user may wait at a prompt for the command to end.
 const LOOK: Duration = Duration::from_millis(100);
-/// Bytes that every empty pipe takes at once.
-const PIPE_BYTES_MIN: usize = 4_096;
 
 /// The other end of a pipe that is written to.
 pub struct Reader {
@@ -29,7 +26,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// The reader of standard output; `None` if that is no pipe, or a pipe without a reader from the start.
+    /// The reader of standard output; `None` if that is no pipe, a pipe without a reader from the start, or
+    /// one that this system cannot watch.
     pub fn of_stdout() -> Option<Self> {
         Self::of(io::stdout().as_fd().try_clone_to_owned().ok()?)
     }
@@ -39,7 +37,7 @@ impl Reader {
         if kind != FileType::Fifo || is_unread(&pipe) {
             return None;
         }
-        let room = fcntl_getpipe_size(&pipe).unwrap_or(PIPE_BYTES_MIN);
+        let room = crate::os::pipe_capacity(&pipe)?;
         Some(Self { pipe, room })
     }
 

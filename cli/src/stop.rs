@@ -1,6 +1,5 @@
 //! Ends of long-running commands: Ctrl-C, SIGTERM and SIGHUP make a command finish its current work.
 
-use std::fs;
 use std::future::{pending, poll_fn};
 use std::task::Poll;
 use std::time::Duration;
@@ -42,10 +41,7 @@ async fn signalled() {
 
 /// Returns whether the program was started by `nohup` or similar, to continue without its terminal.
 fn is_hangup_ignored() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    ignored & 1 << (SignalKind::hangup().as_raw_value() - 1) != 0
+    crate::os::ignores_signal(SignalKind::hangup().as_raw_value())
 }
 
 /// The request to end, shared by all parts of a command.

@@ -4,6 +4,7 @@
 mod backup;
 mod cluster;
 mod dev;
+mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]
 mod forms;
 mod gate;

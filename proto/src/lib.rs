@@ -9,7 +9,8 @@
 //! - [`limits`]: the limits of the system;
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
-//! - [`signed`]: signed documents.
+//! - [`signed`]: signed documents;
+//! - [`version`]: the version of this build.
 
 pub mod audit;
 #[cfg(feature = "backup")]
@@ -24,6 +25,8 @@ pub mod id;
 #[cfg(feature = "files")]
 pub mod input;
 pub mod limits;
+#[cfg(feature = "backup")]
+mod os;
 pub mod position;
 pub mod principal;
 pub mod progress;
@@ -31,6 +34,7 @@ pub mod signed;
 #[cfg(feature = "hash")]
 pub mod stored;
 pub mod subject;
+pub mod version;
 mod wire;
 
 pub use wire::log::v1 as log;

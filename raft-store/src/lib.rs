@@ -35,6 +35,7 @@ pub mod membership;
 pub mod meter;
 pub mod mutants;
 mod network;
+mod os;
 pub mod repair;
 pub mod replica;
 pub mod rounds;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use unibus_proto::version::VERSION;
 
 use crate::setup::config::Override;
 use crate::setup::plan::{Host, Renewal};
@@ -17,12 +18,6 @@ pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
 }
-
-/// The version, with the commit if the build was told it.
-const VERSION: &str = match option_env!("UNIBUS_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,6 +39,8 @@ Exit codes: 0 done, 1 refused or failed, 2 usage. Then try: unibusctl status";
 pub enum Command {
     /// Run three real nodes on this machine, with a first admin and a client profile named "dev"
     Dev(Dev),
+    /// Run `dev`, and send and read a first encrypted message with the unibusctl beside this program
+    Demo(Dev),
     /// Create a cluster from a list of hosts: ids, keys, certificates and a folder for each host
     Plan(PlanArgs),
     /// Check what would keep a node from starting: keys, certificates, ports, names
@@ -112,7 +109,7 @@ pub struct AdminAdd {
     pub key: PathBuf,
 }
 
-/// Arguments of `dev`.
+/// Arguments of `dev` and `demo`.
 #[derive(Debug, Args)]
 pub struct Dev {
     /// Directory of the nodes; an existing one is resumed

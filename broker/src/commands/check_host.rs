@@ -13,6 +13,7 @@ use serde::Serialize;
 use unibus_proto::input::address;
 
 use super::args::CheckHost;
+use crate::os;
 
 mod link;
 
@@ -34,8 +35,6 @@ const MEMORY_GOOD: u64 = GIB;
 const MEMORY_BAD: u64 = GIB / 4;
 /// Files that a node may need at a time: connections and segments. The unit that `plan` writes sets this limit.
 const FILES: u64 = 65_536;
-/// The largest value to which the kernel lets a service raise its limit.
-const FILES_MAX: &str = "/proc/sys/fs/nr_open";
 
 /// File systems that lose their files, or do not fsync as a disk does, by the number that statfs(2) has for them.
 const UNFIT: [(u64, &str); 4] = [
@@ -173,25 +172,22 @@ fn disk(dir: &Path) -> Found {
 
 fn memory() -> Found {
     let expected = format!("{} available", gib(MEMORY_GOOD));
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
-    match line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()) {
-        Some(kib) => {
-            let free = kib << 10;
+    match os::available_memory() {
+        Some(free) => {
             Found::new("memory", of_amount(free, MEMORY_GOOD, MEMORY_BAD), format!("{} available", gib(free)), expected)
         }
-        None => Found::new("memory", Verdict::Warning, "not known: /proc/meminfo does not say", expected),
+        None => Found::new("memory", Verdict::Warning, "not known: the kernel does not report it", expected),
     }
 }
 
 fn files() -> Found {
     let expected = format!("{FILES} open files");
     let hard = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
-    let kernel = fs::read_to_string(FILES_MAX).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(hard);
+    let kernel = os::open_files_max().unwrap_or(hard);
     let (verdict, found) = match (hard >= FILES, kernel >= FILES) {
         (true, _) => (Verdict::Good, "allowed here".to_owned()),
         (false, true) => (Verdict::Warning, format!("{hard} allowed in this shell; the unit of `plan` raises it")),
-        (false, false) => (Verdict::Bad, format!("{kernel} allowed by {FILES_MAX}")),
+        (false, false) => (Verdict::Bad, format!("{kernel} allowed by the kernel (sysctl fs.nr_open)")),
     };
     Found::new("files", verdict, found, expected)
 }

@@ -1,20 +1,32 @@
 //! Runs the command that `unibus-node` was started with.
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use unibus_proto::input::text;
+use unibus_proto::version::VERSION;
 
 use super::args::{Admin, Cli, Command, Join, Recover, Run};
 use super::{admin_add, check_config, check_host, dev, join, plan, probe, recover, restore, run};
 use crate::env::telemetry;
 use crate::setup::{config, resolve};
 
+/// Like [`main_with_version`], with a version that names no commit.
+pub fn main() -> ExitCode {
+    main_with_version(VERSION)
+}
+
 /// The whole program. It is in the library because an `async` function is compiled in the crate that runs it: a program
 /// of its own would compile the node a second time.
-pub fn main() -> ExitCode {
+pub fn main_with_version(version: &str) -> ExitCode {
     let cli = Cli::try_parse().unwrap_or_else(|refused| {
+        if refused.kind() == ErrorKind::DisplayVersion {
+            // A closed pipe is no failure.
+            writeln!(std::io::stdout(), "unibus-node {version}").ok();
+            std::process::exit(0);
+        }
         let mut meant = std::env::args_os()
             .filter_map(|found| found.into_string().ok())
             .filter_map(|found| Some((text::option(&found)?, found)));
@@ -26,6 +38,7 @@ pub fn main() -> ExitCode {
     });
     let outcome = match cli.command {
         Command::Dev(args) => block_on(dev::run(&args)),
+        Command::Demo(args) => block_on(dev::demo(&args)),
         Command::Plan(args) => plan::run(&args),
         Command::CheckConfig(args) => block_on(check_config::run(&args)),
         Command::CheckHost(args) => check_host::run(&args),

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
+use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -107,8 +107,7 @@ pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(
 /// made undumpable: attaching a debugger or `strace -p` then needs root.
 fn forbid_core_dumps() -> io::Result<()> {
     setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    Ok(())
+    crate::os::make_undumpable()
 }
 
 struct Ports {
@@ -141,7 +140,7 @@ fn node_config(resolved: &Resolved, plan: Plan) -> NodeConfig {
         join: resolved.join,
         data_dir: resolved.data_dir.clone(),
         store: StoreConfig { raft, ..resolved.store.clone() },
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: unibus_proto::version::VERSION.into(),
     }
 }
 

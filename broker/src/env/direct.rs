@@ -6,13 +6,11 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 /// Offset and length of a direct write are multiples of this sector size; a disk with larger sectors refuses the
@@ -43,7 +41,7 @@ impl Direct {
         if bytes == 0 || !whole_sectors || self.refused.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let Some(direct) = self.file.get_or_init(|| open(file).ok()) else { return Ok(false) };
+        let Some(direct) = self.file.get_or_init(|| crate::os::open_direct(file)) else { return Ok(false) };
         match PIECE.with_borrow_mut(|piece| write(direct, offset, parts, piece)) {
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
                 self.refused.store(true, Ordering::Relaxed);
@@ -52,11 +50,6 @@ impl Direct {
             result => result.map(|()| true),
         }
     }
-}
-
-fn open(file: &File) -> io::Result<File> {
-    let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())?.into())
 }
 
 fn write(file: &File, mut offset: u64, parts: &[Bytes], memory: &mut Vec<u8>) -> io::Result<()> {

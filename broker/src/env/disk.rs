@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IoSlice};
-use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -11,12 +10,13 @@ use std::thread;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rustix::fs::{Advice, FallocateFlags, FlockOperation};
+use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 use unibus_raft_store::env::{Disk, DiskFile, OpenMode};
 
 use super::direct::Direct;
+use crate::os;
 
 /// Enough for two concurrent fsyncs, of segments or snapshots, and reads beside them.
 const THREADS: usize = 4;
@@ -253,7 +253,7 @@ impl DiskFile for OpenedFile {
             if !direct.write(&file, offset, &parts)? {
                 write_all(&file, offset, &parts)?;
             }
-            Ok(rustix::fs::fdatasync(&*file)?)
+            file.sync_data()
         })
         .await
     }
@@ -276,23 +276,22 @@ impl DiskFile for OpenedFile {
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        self.run(move |file| match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
+        self.run(move |file| {
             // Not every file system can reserve space; the length still has to be right.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) if file.metadata()?.len() < len => file.set_len(len),
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            result => Ok(result?),
+            if !os::allocate(file, len)? && file.metadata()?.len() < len {
+                file.set_len(len)?;
+            }
+            Ok(())
         })
         .await
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        self.run(|file| Ok(rustix::fs::fdatasync(file)?)).await
+        self.run(File::sync_data).await
     }
 
     async fn writeback(&self, offset: u64, len: u64) -> io::Result<()> {
-        // A replacement for `sync_file_range`, which has no safe binding: dirty pages are queued for writing and
-        // stay, clean pages may be evicted.
-        self.run(move |file| Ok(rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::DontNeed)?)).await
+        self.run(move |file| os::start_writeback(file, offset, len)).await
     }
 }
 

@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 /// Name of the local socket in the data directory.
 pub const SOCKET_NAME: &str = "admin.sock";
 /// Most bytes of its path (`sun_path` in unix(7), without the terminating zero).
-pub const SOCKET_PATH_MAX: usize = 107;
+pub const SOCKET_PATH_MAX: usize = crate::os::SUN_PATH_BYTES - 1;
 /// Most connections that the kernel holds for the program to accept; the kernel lowers it to its own limit.
 const BACKLOG: i32 = 1_024;
 

@@ -14,7 +14,7 @@ mod traces;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ring::rand::{SecureRandom, SystemRandom};
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 use unibus_raft_store::env::{Clock, Env, Rng};
 use unibus_raft_store::tree::SledTrees;
 
@@ -76,7 +76,7 @@ impl Clock for SystemClock {
     }
 
     fn since_boot(&self) -> Duration {
-        let time = clock_gettime(ClockId::Boottime);
+        let time = clock_gettime(crate::os::BOOT_CLOCK);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
     }
 }

@@ -29,6 +29,7 @@ mod tools;
 mod top;
 
 use std::ffi::OsString;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::builder::StyledStr;
@@ -76,17 +77,14 @@ use crate::parse;
 /// Characters of a wrong value that an error repeats.
 const SHOWN_MAX: usize = 60;
 
-/// The version, with the commit if the build was told it.
-const VERSION: &str = match option_env!("UNIBUS_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};
+/// The version and the commit.
+static VERSION: LazyLock<String> = LazyLock::new(|| unibus_proto::version::with_commit(unibus_commit::commit!()));
 
 /// Publishes and reads messages; administers rooms, users and nodes of a unibus cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = "unibusctl",
-    version = VERSION,
+    version = VERSION.as_str(),
     before_help = "Examples:
   unibusctl room create ops.dpkg --plaintext
   unibusctl pub ops.dpkg --lines < /var/log/dpkg.log

@@ -92,8 +92,8 @@ struct Bundle {
 async fn collect(bundle: &mut Bundle, time: &str, global: &Global, out: Output) {
     let mut about = json!({
         "time": time,
-        "unibusctl": env!("CARGO_PKG_VERSION"),
-        "system": fs::read_to_string("/proc/version").unwrap_or_default().trim(),
+        "unibusctl": unibus_proto::version::VERSION,
+        "system": crate::os::description(),
     });
     let session = match Session::open(global, out) {
         Ok(session) => session,

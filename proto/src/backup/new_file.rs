@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use rustix::fs::{Advice, fadvise};
-
 use super::{BackupError, create, io_at};
 use crate::file_hash::{FileHasher, FileSum};
 
@@ -84,7 +82,7 @@ impl Syncs {
             asks.iter().try_for_each(|()| {
                 file.sync_data()?;
                 // Nobody reads it soon. In memory it would take the place of what the nodes read.
-                fadvise(&file, 0, None, Advice::DontNeed).ok();
+                crate::os::evict(&file);
                 Ok(())
             })
         };

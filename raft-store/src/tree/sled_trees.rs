@@ -19,8 +19,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::FallocateFlags;
-use rustix::io::Errno;
 use sled::{Config, Db};
 use tokio::sync::oneshot;
 
@@ -144,11 +142,7 @@ impl Tree for SledTree {
             let (end, bytes) = (file.metadata()?.len(), ROOM_FACTOR * bytes + ROOM_BYTES_MIN);
             // Allocates beyond the end, where sled writes next. The file keeps its length, since sled reads
             // that back.
-            match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, end, bytes) {
-                // Not every file system supports this.
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-                reserved => Ok(reserved?),
-            }
+            crate::os::reserve(&file, end, bytes)
         })
         .await
     }

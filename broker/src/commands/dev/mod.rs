@@ -6,6 +6,7 @@
 
 mod admin;
 mod child;
+mod first_steps;
 pub mod loopback;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use crate::env::SystemRng;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::plan::{self, ClusterFile, Host, Tuning};
 use child::Child;
+use first_steps::Unibusctl;
 use loopback::{LOOPBACK, Ports};
 
 /// Time limit until all nodes are ready; a debug build on a busy machine is slow.
@@ -35,6 +37,15 @@ const LOOPBACK_MTU: u16 = 6_500;
 
 /// Runs the nodes until Ctrl-C.
 pub async fn run(args: &Dev) -> Result<(), String> {
+    run_cluster(args, None).await
+}
+
+/// Like [`run`], and sends and reads an encrypted message once the nodes are ready.
+pub async fn demo(args: &Dev) -> Result<(), String> {
+    run_cluster(args, Some(Unibusctl::find()?)).await
+}
+
+async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> {
     let dir = std::path::absolute(&args.dir).map_err(|error| format!("--dir {}: {error}", args.dir.display()))?;
     if args.fresh {
         wipe(&dir)?;
@@ -55,20 +66,26 @@ pub async fn run(args: &Dev) -> Result<(), String> {
     let outcome = tokio::select! {
         biased;
         () = stop.wait() => Ok(()),
-        outcome = serve(&dir, &mut children) => outcome,
+        outcome = serve(&dir, &mut children, demo) => outcome,
     };
     eprintln!("stopping {} nodes", children.len());
     child::stop_all(children).await;
     outcome
 }
 
-async fn serve(dir: &Path, children: &mut [Child]) -> Result<(), String> {
+async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> Result<(), String> {
     let begun = Instant::now();
     let outside = wait_until_ready(children).await?;
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure(dir, &inside).await?;
     print_table(&inside, &admin, ready);
+    let has_room = match demo {
+        // The nodes keep running, so that the user can look for the cause.
+        Some(unibusctl) => unibusctl.say_hello(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok(),
+        None => false,
+    };
+    first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
     for (name, why) in &outside {
         eprintln!("\n{name} takes no part: {}", why.lines().next().unwrap_or_default());
     }
@@ -195,22 +212,6 @@ fn print_table(children: &[&Child], admin: &admin::Admin, ready: Duration) {
     if let Some(note) = &admin.note {
         eprintln!("{note}\n");
     }
-    let ctl = if admin.is_default { "unibusctl".into() } else { format!("unibusctl --profile {}", admin.profile_name) };
-    println!("From another terminal:");
-    for command in [
-        "unibusctl status",
-        "unibusctl room create ops.dpkg --plaintext",
-        "unibusctl pub ops.dpkg --lines < /var/log/dpkg.log",
-        "unibusctl sub ops.dpkg --from earliest --until-end --raw | sha256sum",
-    ] {
-        println!("  {}", command.replace("unibusctl", &ctl));
-    }
-    if let Some(child) = children.first() {
-        println!("  kill -9 {}    # and watch `{ctl} check --loop --for 45s` go on", child.pid());
-    }
-    println!(
-        "\nCtrl-C stops the nodes; the next `unibus-node dev` resumes them. --fresh deletes all their data and starts anew."
-    );
 }
 
 struct Stop {

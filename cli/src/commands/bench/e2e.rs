@@ -15,7 +15,7 @@ use super::{Rooms, drive, ended, nodes};
 use crate::args::{BenchE2eArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes, thousands};
-use crate::session::{During, Session};
+use crate::session::During;
 use crate::time::human;
 
 /// Measures latency from the time stamps in the messages.
@@ -40,7 +40,7 @@ impl Note for Clock {
 
 /// Runs `bench e2e`.
 pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.run.common, 1).await?;
     let (leader, others) = places(&client, &rooms.subjects[0]).await?;
     let readers = Readers::open(global, &rooms.filter, &others, args.subscribers).await?;

@@ -13,7 +13,6 @@ use super::{Rooms, drive, ended, nodes};
 use crate::args::{BenchFanoutArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes, thousands};
-use crate::session::Session;
 use crate::time::human;
 
 /// Counts the messages that arrive during the measurement.
@@ -40,7 +39,7 @@ struct Found {
 
 /// Runs `bench fanout`.
 pub async fn run(args: &BenchFanoutArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.run.common, args.rooms).await?;
     let readers = Readers::open(global, &rooms.filter, &nodes(&client).await?, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;

@@ -21,13 +21,12 @@ use super::{Rooms, drive, ended};
 use crate::args::{BenchGateArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes, count, thousands};
-use crate::session::Session;
 use crate::time::human;
 
 /// Runs `bench gate`.
 pub async fn run(args: &BenchGateArgs, global: &Global, out: Output) -> Result<()> {
     let target = Target::of(args)?;
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.run.common, 1).await?;
     let target = Arc::new(Target { path: format!("/rooms/{}", rooms.subjects[0]), ..target });
     let plan = Arc::new(Plan::new(args.size, 1, args.run.time.warmup, args.run.time.duration));

@@ -21,12 +21,13 @@ use tokio::task::JoinHandle;
 use unibus_client::{Client, Publisher};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::NodeEndpoint;
+use unibus_proto::version::{VERSION, is_unoptimised};
 
 use super::own_rooms::bench_policy;
 use crate::args::{BenchCommand, BenchCommon, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, thousands};
-use crate::session::During;
+use crate::session::{During, Session};
 use crate::stop::interrupted;
 use crate::time::now_ms;
 use load::Plan;
@@ -44,6 +45,23 @@ pub async fn run(command: &BenchCommand, global: &Global, out: Output) -> Result
         BenchCommand::Rooms(args) => rooms::run(args, global, out).await,
         BenchCommand::Seal(args) => seal::run(args, global, out).await,
     }
+}
+
+/// Connects to the cluster, and warns if this program or a node is not fully optimised.
+async fn connect(global: &Global, out: Output) -> Result<Client> {
+    let client = Session::open(global, out)?.client;
+    let nodes = client.status(None).await.during("bench")?.nodes;
+    let versions = nodes.iter().map(|node| (node.name.as_str(), node.version.as_str()));
+    let slow = [("unibusctl", VERSION)].into_iter().chain(versions).filter(|(_, version)| is_unoptimised(version));
+    let slow: Vec<String> = slow.map(|(name, version)| format!("{name} {version}")).collect();
+    if !slow.is_empty() {
+        out.talk(format!(
+            "warning: these programs are not fully optimised, so the figures understate unibus: {}; \
+             build them with `cargo build --release`",
+            slow.join(", ")
+        ));
+    }
+    Ok(client)
 }
 
 /// The rooms of a run, and a filter that selects them all.

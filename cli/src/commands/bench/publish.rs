@@ -10,7 +10,6 @@ use super::{Rooms, drive, ended};
 use crate::args::{BenchEarlier, BenchLatencyArgs, BenchPublishArgs, Global};
 use crate::exit::Result;
 use crate::output::{Output, bytes, thousands};
-use crate::session::Session;
 use crate::time::human;
 
 const CLOSED: &str = "note: closed loop: a publisher sends when an answer came, so a stall is counted once per message \
@@ -20,7 +19,7 @@ const OPEN: &str = "note: open loop: latency counts from the moment that a messa
 
 /// Runs `bench publish`.
 pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.load.run.common, args.load.rooms).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
     let plan = Plan::new(args.load.size, args.in_flight, args.load.run.time.warmup, args.load.run.time.duration);
@@ -41,7 +40,7 @@ pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Resul
 
 /// Runs `bench latency`.
 pub async fn latency(args: &BenchLatencyArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.load.run.common, args.load.rooms).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
     let plan = Arc::new(Plan::new(args.load.size, 1, args.load.run.time.warmup, args.load.run.time.duration));

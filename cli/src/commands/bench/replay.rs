@@ -16,7 +16,7 @@ use super::{Rooms, drive, ended, nodes};
 use crate::args::{BenchReplayArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes, thousands};
-use crate::session::{During, Session};
+use crate::session::During;
 use crate::stop::interrupted;
 use crate::time::human;
 
@@ -36,7 +36,7 @@ struct Read {
 
 /// Runs `bench replay`.
 pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.common, 1).await?;
     if args.common.room.is_none() {
         fill(&client, args, &rooms, out).await?;

@@ -23,7 +23,7 @@ pub struct Report {
 impl Report {
     /// A report of `unibus.cli.v1.<schema>`, with a line for people.
     pub fn new(schema: &'static str, headline: String) -> Self {
-        let version = ("version".into(), env!("CARGO_PKG_VERSION").into());
+        let version = ("version".into(), unibus_proto::version::VERSION.into());
         Self { schema, fields: Map::from_iter([version]), headline, latency: None, notes: Vec::new() }
     }
 

@@ -25,7 +25,7 @@ use crate::time::{human, now_ms};
 
 /// Runs `bench rooms`.
 pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<()> {
-    let clients = clients(args.parallel, global, out)?;
+    let clients = clients(args.parallel, global, out).await?;
     let name = format!("bench.{:x}", now_ms());
     let users = {
         let name = name.replace('.', "-");
@@ -40,8 +40,8 @@ pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<
 
 /// A client for each request in flight. A node limits the requests of a connection, so more requests need more
 /// connections.
-fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Client>> {
-    let mut clients = vec![Session::open(global, out)?.client];
+async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Client>> {
+    let mut clients = vec![super::connect(global, out).await?];
     while clients.len() < parallel as usize {
         let is_full = clients.len().is_multiple_of(REQUESTS_PER_CONNECTION_MAX);
         let next = if is_full { Session::prepare(global)?.client } else { clients[clients.len() - 1].clone() };

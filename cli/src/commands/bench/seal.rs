@@ -1,10 +1,10 @@
 //! `bench seal`.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use rustix::time::{ClockId, clock_gettime};
 use unibus_client::e2e::{Opener, Seals};
 use unibus_client::{Client, Item, Message, Publisher, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
@@ -22,7 +22,7 @@ use crate::commands::identity::fill;
 use crate::commands::own_rooms::bench_policy;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, thousands};
-use crate::session::{During, Session, sealer, seals};
+use crate::session::{During, sealer, seals};
 use crate::time::{human, now_ms};
 
 /// Messages that are sealed at a time.
@@ -31,8 +31,6 @@ const TOGETHER: usize = 1_024;
 const ALONE: u64 = 500;
 /// Devices that sign in at a time.
 const PARALLEL: usize = 32;
-/// Ticks per second in `/proc/self/stat`, the same on every Linux.
-const TICKS: u64 = 100;
 
 /// Elapsed time, and CPU time on all cores of this program.
 #[derive(Clone, Copy)]
@@ -54,15 +52,12 @@ async fn time<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Took)> {
 }
 
 fn cpu() -> Duration {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The process name before may have spaces, the numbers after it have none.
-    let numbers = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-    Duration::from_millis(numbers.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * 1_000 / TICKS)
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
 /// Runs `bench seal`.
 pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let client = super::connect(global, out).await?;
     client.who_am_i().await.during("bench")?;
     let name = format!("bench.{:x}", now_ms());
     let subject: Subject = name.parse().expect("words and hexadecimal digits are a subject");

@@ -96,6 +96,6 @@ impl Fates {
 
 /// Redirection of standard input in shell syntax, if it is a file.
 pub(super) fn source() -> String {
-    let file = std::fs::read_link("/proc/self/fd/0").ok().filter(|path| path.is_file());
+    let file = crate::os::stdin_path();
     file.map_or_else(String::new, |path| format!(" < '{}'", path.display().to_string().replace('\'', r"'\''")))
 }

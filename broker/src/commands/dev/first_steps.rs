@@ -1,0 +1,96 @@
+//! A user's first commands: `demo` runs some, and both `demo` and `dev` print the next ones.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use tokio::process::Command;
+use unibus_proto::input::text::shell_word;
+
+use super::admin::Admin;
+
+const PROGRAM: &str = "unibusctl";
+const ROOM: &str = "hello";
+const READ_ALL: [&str; 5] = ["sub", ROOM, "--from", "earliest", "--until-end"];
+
+/// The program `unibusctl` on this machine.
+pub(super) struct Unibusctl(PathBuf);
+
+impl Unibusctl {
+    /// Finds the program beside this one, or else on the `PATH`.
+    pub fn find() -> Result<Self, String> {
+        beside().or_else(on_path).map(Self).ok_or_else(|| {
+            format!(
+                "demo: found no {PROGRAM} beside this program or on the PATH; build both with \
+                 `cargo build --profile try --bin unibus-node --bin {PROGRAM}`, or run `unibus-node dev`"
+            )
+        })
+    }
+
+    /// Publishes a message to an encrypted room and reads it, showing each command with its output.
+    pub async fn say_hello(&self, admin: &Admin) -> Result<(), String> {
+        let mut look = self.command(admin, &["room", "info", ROOM]);
+        let has_room = look.stdout(Stdio::null()).stderr(Stdio::null()).status().await.is_ok_and(|it| it.success());
+        if !has_room {
+            self.show(admin, &["room", "create", ROOM]).await?;
+        }
+        self.show(admin, &["pub", ROOM, "only members can read this"]).await?;
+        self.show(admin, &READ_ALL).await?;
+        println!();
+        Ok(())
+    }
+
+    async fn show(&self, admin: &Admin, arguments: &[&str]) -> Result<(), String> {
+        let line = command_line(admin, arguments);
+        println!("$ {line}");
+        match self.command(admin, arguments).status().await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("demo: `{line}` failed with {status}; the nodes keep running")),
+            Err(error) => Err(format!("demo: run {}: {error}; the nodes keep running", self.0.display())),
+        }
+    }
+
+    fn command(&self, admin: &Admin, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.0);
+        command.args(["--profile", &admin.profile_name]).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+}
+
+/// Prints commands that work when they are pasted into another terminal.
+pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
+    println!("From another terminal:");
+    if let Some(program) = beside().filter(|program| on_path().as_ref() != Some(program)) {
+        let folder = program.parent().unwrap_or(Path::new("/"));
+        println!("  export PATH={}:\"$PATH\"", shell_word(&folder.to_string_lossy()));
+    }
+    let print = |arguments: &[&str]| println!("  {}", command_line(admin, arguments));
+    print(&["status"]);
+    if !has_room {
+        print(&["room", "create", ROOM]);
+    }
+    print(&["pub", ROOM, "the door code is 4711"]);
+    if let Some(pid) = node_pid {
+        println!("  kill -9 {pid}");
+    }
+    print(&READ_ALL);
+    println!(
+        "\nCtrl-C stops the nodes; the next `unibus-node dev` resumes them. --fresh deletes all their data and starts anew."
+    );
+}
+
+fn command_line(admin: &Admin, arguments: &[&str]) -> String {
+    let profile = ["--profile", &admin.profile_name];
+    let is_chosen = admin.is_default && env::var_os("UNIBUS_PROFILE").is_none();
+    let options: &[&str] = if is_chosen { &[] } else { &profile };
+    let words = [&[PROGRAM], options, arguments].concat();
+    words.into_iter().map(shell_word).collect::<Vec<_>>().join(" ")
+}
+
+fn beside() -> Option<PathBuf> {
+    env::current_exe().ok().map(|own| own.with_file_name(PROGRAM)).filter(|path| path.is_file())
+}
+
+fn on_path() -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(PROGRAM)).find(|path| path.is_file())
+}

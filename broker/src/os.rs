@@ -1,0 +1,101 @@
+//! System calls and kernel files that only Linux has, with fallbacks for other systems.
+
+#[cfg(target_os = "linux")]
+pub(crate) use linux::*;
+#[cfg(not(target_os = "linux"))]
+pub(crate) use portable::*;
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use std::fs::{self, File};
+    use std::io;
+    use std::num::NonZeroU64;
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{Advice, FallocateFlags, Mode, OFlags};
+    use rustix::io::Errno;
+    use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+    use rustix::time::ClockId;
+
+    /// A clock that never goes back, and also runs while the machine is suspended.
+    pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;
+    /// Size of `sun_path` in unix(7).
+    pub(crate) const SUN_PATH_BYTES: usize = 108;
+
+    /// Opens `file` again for writes that bypass the page cache; `None` if its file system does not allow that.
+    pub(crate) fn open_direct(file: &File) -> Option<File> {
+        let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+        rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty()).ok().map(File::from)
+    }
+
+    /// Reserves disk space for the first `len` bytes and extends the file to them; returns false if its file system
+    /// cannot reserve space.
+    pub(crate) fn allocate(file: &File, len: u64) -> io::Result<bool> {
+        match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
+            Ok(()) => Ok(true),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Starts to write a range to the disk, without waiting. This replaces `sync_file_range`, which has no safe binding:
+    /// dirty pages are queued for writing and stay, clean pages may be evicted.
+    pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<()> {
+        Ok(rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::DontNeed)?)
+    }
+
+    /// Keeps the process's memory from core dump handlers, and from debuggers that do not run as root.
+    pub(crate) fn make_undumpable() -> io::Result<()> {
+        Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
+    }
+
+    /// Bytes of memory that a new program can use without swapping.
+    pub(crate) fn available_memory() -> Option<u64> {
+        let text = fs::read_to_string("/proc/meminfo").ok()?;
+        let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+        let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+        Some(kib << 10)
+    }
+
+    /// The largest value to which the kernel lets a service raise its limit of open files.
+    pub(crate) fn open_files_max() -> Option<u64> {
+        fs::read_to_string("/proc/sys/fs/nr_open").ok()?.trim().parse().ok()
+    }
+}
+
+/// Slower or less informed than on Linux, but as durable.
+#[cfg(not(target_os = "linux"))]
+mod portable {
+    use std::fs::File;
+    use std::io;
+
+    use rustix::time::ClockId;
+
+    /// On macOS, this clock runs while the machine is suspended.
+    pub(crate) const BOOT_CLOCK: ClockId = ClockId::Monotonic;
+    pub(crate) const SUN_PATH_BYTES: usize = 104;
+
+    pub(crate) fn open_direct(_: &File) -> Option<File> {
+        None
+    }
+
+    pub(crate) fn allocate(_: &File, _len: u64) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    pub(crate) fn start_writeback(_: &File, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    pub(crate) fn make_undumpable() -> io::Result<()> {
+        Ok(())
+    }
+
+    pub(crate) fn available_memory() -> Option<u64> {
+        None
+    }
+
+    pub(crate) fn open_files_max() -> Option<u64> {
+        None
+    }
+}
