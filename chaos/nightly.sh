@@ -12,8 +12,8 @@ run() {
   "$@" || failed+=("$? from: $*")
 }
 
-cargo build --profile bench --workspace --locked || exit 3
-run .ci/deny --always
+cargo build --release --workspace --locked || exit 3
+run .ci/deny
 run .ci/smoke
 run "$chaos" sim --seeds "${SEEDS:-1500}" --first-seed "$((night * 100000))" --jobs 2 "${ledger[@]}"
 run "$chaos" run --all --seed "$night" --report target/chaos-report "${ledger[@]}"

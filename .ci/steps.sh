@@ -1,0 +1,43 @@
+# shellcheck shell=bash
+# Runs named steps, alone or in lanes side by side, and ends with a table of their results. For `.ci/run` and `.ci/full`.
+
+records=$(mktemp -d)
+touch "$records/table" "$records/skipped"
+trap summarise EXIT
+
+# step NAME COMMAND...: runs the command and prints its output in one piece. A failure does not stop later steps, but
+# fails the script at its end. `set -e` has no effect in a function that is given as the command.
+step() {
+  local name=$1 begun=$SECONDS result=passed log
+  shift
+  log=$(mktemp -p "$records")
+  echo "-- started: $name"
+  "$@" >"$log" 2>&1 </dev/null || result=FAILED
+
+  (
+    flock 9
+    printf '\n== %s\n' "$name"
+    cat "$log"
+    if grep -aE '^SKIPPED|\.\.\. ignored' "$log" >>"$records/skipped" && [ $result = passed ]; then
+      result='passed, with skips'
+    fi
+    printf '%-28s %6d s  %s\n' "$name" $((SECONDS - begun)) "$result" >>"$records/table"
+  ) 9>"$records/lock"
+}
+
+has_failed() { grep -q 'FAILED$' "$records/table"; }
+
+# Ends the script if a step has failed, for steps that the later ones need.
+stop_if_failed() { if has_failed; then exit 1; fi; }
+
+summarise() {
+  local status=$?
+  printf '\n== Summary\n'
+  cat "$records/table"
+  printf '%-28s %6d s\n' 'in all' "$SECONDS"
+  printf '\nSkipped or ignored:\n'
+  sort -u "$records/skipped" | grep . || echo nothing
+  if has_failed; then status=1; fi
+  rm -rf "$records"
+  exit "$status"
+}
