@@ -154,7 +154,7 @@ async fn silence_ends_with_the_patience() {
     (1..=3).for_each(|node| cluster.lock().node(node).deaf = true);
     let started = tokio::time::Instant::now();
     let error = client.who_am_i().await.unwrap_err();
-    assert_eq!((error.code, error.outcome), (ErrorCode::OutcomeUnknown, Outcome::Unknown));
+    assert_eq!((error.code, error.outcome), (ErrorCode::OutcomeUnknown, Outcome::None), "a read changes nothing");
     assert!(error.message.contains("has not answered within 3.0 s"), "{error}");
     assert!(started.elapsed() < patience + Duration::from_millis(200), "{:?}", started.elapsed());
 }
