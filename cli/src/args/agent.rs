@@ -8,11 +8,11 @@ use unibus_proto::id::Handle;
 /// Commands of `agent`.
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
-    /// Creates an agent: identity, user, rooms, rights, inbox and profile in one step
+    /// Creates an agent with its identity, user, rooms, rights, inbox and profile
     ///
     /// You need the cluster's admin role, and become the agent's owner. The agent gets three plaintext rooms:
     /// agent.NAME.in for tasks, agent.NAME.out for its announcements, and agent.NAME.live to show that it is running.
-    /// Every user may publish to the first and read the second. If the command is interrupted, run it again.
+    /// Every user may publish to agent.NAME.in and read agent.NAME.out. If the command is interrupted, run it again.
     #[command(
         before_help = "Examples:
   unibusctl agent new scout
@@ -22,7 +22,7 @@ pub enum AgentCommand {
     New {
         /// The agent's name, without dots
         name: Handle,
-        /// The directory for its identity file
+        /// Directory for the agent's identity file
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },

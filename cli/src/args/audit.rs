@@ -5,21 +5,23 @@ use clap::Subcommand;
 /// Commands of `audit`.
 #[derive(Debug, Subcommand)]
 pub enum AuditCommand {
-    /// Shows the newest entries: user, action, target, result and node
+    /// Shows the newest entries of the audit log: user, action, target, result and node
     ///
-    /// Refused actions are listed too. Changes that members make to a room are in the room's own signed roster.
+    /// Refused actions are listed too. Changes that members make to a room are not listed here; they are recorded in
+    /// the room's signed membership log (its roster).
     #[command(
         before_help = "Examples:\n  unibusctl audit tail\n  unibusctl audit tail --count 100 --json",
         after_help = "Next: unibusctl audit verify"
     )]
     Tail {
-        /// Number of entries
+        /// Number of entries to show
         #[arg(long, short = 'n', default_value_t = 20, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(1..=1_000))]
         count: u32,
     },
-    /// Reads the whole log and checks its chain of hashes
+    /// Checks that the audit log has not been tampered with
     ///
-    /// Exit code 1 if an entry was changed, removed or inserted; the output names it.
+    /// Reads the whole log and verifies its hash chain. The exit code is 1 if an entry was changed, removed or
+    /// inserted; the output names that entry.
     #[command(before_help = "Examples:\n  unibusctl audit verify", after_help = "Next: unibusctl verify")]
     Verify,
 }

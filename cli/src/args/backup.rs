@@ -15,18 +15,18 @@ pub enum BackupCommand {
     Create(BackupCreateArgs),
     #[allow(missing_docs)]
     Extract(BackupExtractArgs),
-    /// Lists the backups in a folder; needs no cluster
+    /// Lists the backups in a folder, without connecting to a cluster
     #[command(
         before_help = "Examples:\n  unibusctl backup list /mnt/backup/unibus",
         after_help = "Next: unibusctl backup verify DIR"
     )]
     List {
-        /// The folder
+        /// The backup folder
         dir: PathBuf,
     },
-    /// Reads a backup back, and compares every byte with its checksums; needs no cluster
+    /// Verifies all data of a backup against its checksums, without connecting to a cluster
     ///
-    /// Exit code 1 if something is missing, cut off or altered.
+    /// The exit code is 1 if any data is missing, truncated or altered.
     #[command(
         before_help = "Examples:\n  unibusctl backup verify /mnt/backup/unibus\n  ssh HOST 'cat unibus.tar' | unibusctl backup verify -",
         after_help = "Next: unibus-node restore DIR --hosts cluster.toml --dry-run"
@@ -34,18 +34,19 @@ pub enum BackupCommand {
     Verify {
         /// The backup folder; `-` reads the archive of `backup create -` from standard input
         dir: PathBuf,
-        /// The backup, as `backup list` names it; by default the newest
+        /// Name of the backup, as shown by `backup list`; by default the newest
         name: Option<String>,
     },
 }
 
-/// Backs up the whole cluster to a folder or a pipe while it runs
+/// Backs up the running cluster to a folder or a pipe
 ///
 /// The backup holds everything that was acknowledged before the command started: messages, rooms, members, users,
 /// grants and consumers. Encrypted rooms stay encrypted; anyone with the folder can read the plaintext rooms.
 ///
 /// Backups are incremental: files that are already in the folder are verified instead of downloaded. If the command is
-/// interrupted, run it again to continue. With `-` it writes a tar archive of such a folder to standard output.
+/// interrupted, run it again to continue. If you give `-` as the folder, the backup is written to standard output as a
+/// tar archive.
 ///
 /// You need the admin role or the backup right: unibusctl grant add USER backup '>'.
 #[derive(Debug, clap::Args)]
@@ -90,7 +91,7 @@ pub struct KeepArgs {
     pub keep_monthly: Option<NonZeroUsize>,
 }
 
-/// Publishes one room of a backup to a new room of the running cluster
+/// Copies the messages of one room from a backup into a new room of the running cluster
 ///
 /// Use it to recover messages that were deleted by mistake. The backup is verified first. The new room gets the
 /// messages in their original order, with their headers and files, under new sequence numbers. You become their author;
@@ -111,10 +112,10 @@ pub struct BackupExtractArgs {
     pub dir: PathBuf,
     /// Subject of the room in the backup
     pub room: Subject,
-    /// The new room, which is created
+    /// Subject of the new room, which this command creates
     #[arg(long = "as", value_name = "ROOM")]
     pub new_room: Subject,
-    /// The backup, as `backup list` names it; by default the newest
+    /// Name of the backup, as shown by `backup list`; by default the newest
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
 }

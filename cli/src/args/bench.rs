@@ -46,11 +46,11 @@ pub struct BenchCommon {
 /// The earlier run that a benchmark is compared with.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchEarlier {
-    /// Compare with the --json output of an earlier run; exit code 1 if a figure got worse
+    /// Compare with the --json output of an earlier run, and exit with 1 if a result got worse
     #[arg(long, value_name = "FILE")]
     pub compare: Option<PathBuf>,
 
-    /// Tolerance of --compare: the percentage by which a figure may be worse
+    /// Percentage by which a result may be worse before --compare fails
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub tolerance: u32,
 }
@@ -62,7 +62,7 @@ pub struct BenchTime {
     #[arg(long = "for", value_name = "DURATION", default_value = "10s", value_parser = parse::positive_duration)]
     pub duration: Duration,
 
-    /// Time to run before the measurement
+    /// Warm-up time before the measurement starts
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse::duration)]
     pub warmup: Duration,
 }
@@ -82,7 +82,7 @@ pub struct BenchRun {
 /// The size of messages, and the number of rooms.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchLoad {
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
     pub size: usize,
 
@@ -95,10 +95,10 @@ pub struct BenchLoad {
     pub run: BenchRun,
 }
 
-/// Measures the throughput of publishing, and the latency of each message
+/// Measures publish throughput and the latency of each message
 ///
-/// Each publisher keeps --in-flight messages in flight and sends the next one when an answer arrives (a closed loop),
-/// so the latencies depend on that number: for latency at a given load use `bench latency`, or --rate here.
+/// Each publisher keeps --in-flight messages in flight and sends the next one when an acknowledgement arrives (a closed
+/// loop), so the latencies depend on --in-flight. To measure latency at a fixed load, use --rate or `bench latency`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -108,7 +108,7 @@ pub struct BenchLoad {
     after_help = "Next: unibusctl bench latency"
 )]
 pub struct BenchPublishArgs {
-    /// Concurrent publishers, each with a producer of its own
+    /// Number of concurrent publishers, each with its own producer id
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
@@ -116,11 +116,11 @@ pub struct BenchPublishArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..=PRODUCER_WINDOW as i64))]
     pub in_flight: u32,
 
-    /// Messages per second of all publishers together, instead of a closed loop
+    /// Publish at this total rate, in messages per second, instead of as fast as possible
     #[arg(long, value_name = "N/s", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
-    /// Number of messages to measure, all publishers together, instead of --for
+    /// Measure this total number of messages instead of running for the time given by --for
     #[arg(long, value_name = "MESSAGES", conflicts_with_all = ["duration", "rate"], value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 
@@ -131,8 +131,8 @@ pub struct BenchPublishArgs {
 
 /// Measures the time until a message is stored, at a steady rate
 ///
-/// Messages are due at fixed moments, and latency is measured from the moment that a message was due, whether or not
-/// those before it have been answered: a stall counts for every message that it delayed.
+/// Messages are sent on a fixed schedule, whether or not earlier ones have been acknowledged. Latency is measured from
+/// each message's scheduled send time, so a stall shows in every message that it delayed.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -141,7 +141,7 @@ pub struct BenchPublishArgs {
     after_help = "Next: unibusctl bench e2e"
 )]
 pub struct BenchLatencyArgs {
-    /// Messages per second, all publishers together
+    /// Total number of messages per second, across all publishers
     #[arg(long, value_name = "N/s", default_value = "1000", value_parser = parse::rate)]
     pub rate: NonZeroU32,
 
@@ -156,8 +156,8 @@ pub struct BenchLatencyArgs {
 
 /// Measures the latency from a publisher to a subscriber on another node
 ///
-/// The publisher uses the leader of the room's shard, each subscriber another node, with up to 48 per node and a
-/// connection for each. Latency is measured from the moment that a message was due.
+/// The publisher connects to the node that leads the room's shard, and the subscribers connect to other nodes. Up to 48
+/// subscribers per node get their own connection. Latency is measured from each message's scheduled send time.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -170,7 +170,7 @@ pub struct BenchE2eArgs {
     #[arg(long, value_name = "N/s", default_value = "5000", value_parser = parse::rate)]
     pub rate: NonZeroU32,
 
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = stamped_size)]
     pub size: usize,
 
@@ -189,8 +189,8 @@ pub struct BenchE2eArgs {
 
 /// Measures the rate at which a room's history is read
 ///
-/// Fills a new room with --count messages, then reads it from the first to the last. With --room, the existing room
-/// is read unchanged.
+/// Fills a new room with --count messages, then reads all of them. With --room, it reads an existing room and publishes
+/// nothing.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -200,7 +200,7 @@ pub struct BenchE2eArgs {
     after_help = "Next: unibusctl bench fanout"
 )]
 pub struct BenchReplayArgs {
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "128", conflicts_with = "room", value_parser = body_size)]
     pub size: usize,
 
@@ -208,7 +208,7 @@ pub struct BenchReplayArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 1_000_000, conflicts_with = "room", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: u64,
 
-    /// Concurrent subscribers, up to 48 per node with a connection for each
+    /// Number of concurrent subscribers; up to 48 per node get their own connection
     #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub subscribers: u32,
 
@@ -219,9 +219,9 @@ pub struct BenchReplayArgs {
 
 /// Measures how many deliveries per second reach the subscribers of a room
 ///
-/// The subscribers are distributed over the nodes, up to 48 per node with a connection for each. The publishers run
-/// as fast as they can, but never more than --ahead messages ahead of the slowest subscriber: the measured rate can
-/// be sustained, and all subscribers have received everything at the end.
+/// The subscribers are spread over the nodes, and up to 48 per node get their own connection. The publishers run as
+/// fast as they can, but stay at most --ahead messages ahead of the slowest subscriber. The measured rate is therefore
+/// sustainable, and every subscriber has received every message at the end.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -234,7 +234,7 @@ pub struct BenchFanoutArgs {
     #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub subscribers: u32,
 
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "128", value_parser = body_size)]
     pub size: usize,
 
@@ -254,7 +254,7 @@ pub struct BenchFanoutArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 8_192, value_parser = clap::value_parser!(u64).range(1..))]
     pub ahead: u64,
 
-    /// Messages per second, instead of the highest rate that can be sustained
+    /// Publish this many messages per second instead of the highest sustainable rate
     #[arg(long, value_name = "N/s", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
@@ -275,7 +275,9 @@ pub(super) fn body_size(text: &str) -> Result<usize, String> {
 
 fn stamped_size(text: &str) -> Result<usize, String> {
     match body_size(text)? {
-        size if size < STAMP_BYTES => Err(format!("found {size} bytes, expected at least {STAMP_BYTES} for a time")),
+        size if size < STAMP_BYTES => {
+            Err(format!("found {size} bytes, expected at least {STAMP_BYTES} to hold a timestamp"))
+        }
         size => Ok(size),
     }
 }

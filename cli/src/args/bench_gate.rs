@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use super::BenchRun;
 use super::bench::body_size;
 
-/// Measures the throughput of posts through a gate
+/// Measures the throughput of publishing over HTTP through `unibusctl gate`
 ///
-/// Each connection stays open and posts its next message when the answer to the last one arrives, as curl does with
-/// many URLs. `bench publish` measures the same cluster without the gate.
+/// Each connection stays open and posts its next message when the previous response arrives, as curl does with many
+/// URLs. `bench publish` measures the same cluster without the gate.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -18,7 +18,7 @@ use super::bench::body_size;
     after_help = "Next: unibusctl bench publish"
 )]
 pub struct BenchGateArgs {
-    /// The gate's URL, as it prints it; without TLS
+    /// The URL that the gate prints when it starts; https is not supported
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7480")]
     pub url: String,
 
@@ -30,7 +30,7 @@ pub struct BenchGateArgs {
     #[arg(long, value_name = "CONNECTIONS", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub connections: u32,
 
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
     pub size: usize,
 

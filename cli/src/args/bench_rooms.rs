@@ -4,9 +4,11 @@ use super::BenchEarlier;
 
 /// Measures the rate at which rooms are created
 ///
-/// Keeps --parallel requests in flight, each of which creates a room and waits until it is fsynced on a majority and
-/// can be read. Before that it adds --users users, measured in the same way. Nothing removes them again: use a
-/// cluster that you can throw away.
+/// The benchmark first adds --users users, then creates --rooms rooms, and reports the rate of each step. It keeps
+/// --parallel requests in flight. A room counts as created once it is fsynced on a majority of the nodes and can be
+/// read.
+///
+/// The users and rooms are not removed afterwards, so use a test cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:

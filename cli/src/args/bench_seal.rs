@@ -4,10 +4,11 @@ use super::BenchEarlier;
 
 /// Measures encrypted rooms: encryption, decryption, and sending a new key to many devices
 ///
-/// Creates a room whose other members have --devices devices, and measures in turn: the first message, which sends a
-/// key to every device; 500 messages, one at a time; the first message after a key rotation; and publishing and reading
-/// --messages messages. CPU times are those of this program. The users and the room are not removed afterwards, so use
-/// a test cluster.
+/// Creates a room whose other members have --devices devices in total. It then measures four things: the first message,
+/// which sends the room key to every device; 500 messages sent one at a time; the first message after a key rotation;
+/// and publishing and reading --messages messages.
+///
+/// CPU times cover this program only. The users and the room are not removed afterwards, so use a test cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -17,7 +18,7 @@ use super::BenchEarlier;
     after_help = "Next: unibusctl bench publish"
 )]
 pub struct BenchSealArgs {
-    /// Devices of other members, up to 100 for each member
+    /// Total number of devices of the other members; each member gets up to 100
     #[arg(long, value_name = "DEVICES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub devices: u64,
 
@@ -25,7 +26,7 @@ pub struct BenchSealArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub messages: u64,
 
-    /// Bytes per body
+    /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 1_024, value_parser = clap::value_parser!(u64).range(1..=500_000))]
     pub size: u64,
 

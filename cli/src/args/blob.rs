@@ -12,8 +12,8 @@ use crate::parse::{self, MessagePlace};
 pub enum BlobCommand {
     /// Stores a file of any size in a room, and prints its id
     ///
-    /// The file is encrypted on this machine with its own key, which everyone who can read the room receives. The
-    /// room's retention applies to the file, and every 256 KiB count as one message.
+    /// The file is encrypted on this machine with a new key, and everyone who can read the room receives that key. The
+    /// room's retention limits apply to the file; each 256 KiB of it counts as one message.
     #[command(
         before_help = "Examples:
   unibusctl blob put team.secrets report.pdf
@@ -25,13 +25,13 @@ pub enum BlobCommand {
         subject: Subject,
         /// The file; `-` reads standard input
         file: PathBuf,
-        /// Name in the room; by default that of the file
+        /// Name under which the file is stored; by default its file name
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
     /// Fetches a file from a room
     ///
-    /// The file appears once it is complete and verified. An existing file is never overwritten.
+    /// The output file is created only once it is complete and verified. An existing file is never overwritten.
     #[command(
         before_help = "Examples:
   unibusctl blob get team.secrets/42
@@ -42,8 +42,8 @@ pub enum BlobCommand {
         /// Id of the file, as `blob put` and `sub` print it
         #[arg(value_name = "ID", value_parser = parse::message_place)]
         id: MessagePlace,
-        /// Output file; by default the stored name, in the current directory. `-` streams to standard output, so check
-        /// the exit code: the file's hash is verified only at the end
+        /// Output file; by default the stored name, in the current directory. `-` writes to standard output; in that
+        /// case check the exit code, because the file's hash is verified only at the end
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },

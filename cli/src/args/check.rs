@@ -14,10 +14,10 @@ use crate::parse::{self, Bounds};
 /// latency of each step. The room used by `--encrypted` is kept, but hidden from `room list`. Exit codes follow Nagios:
 /// 0 ok, 1 warning, 2 critical, 3 unknown.
 ///
-/// `check room`, `check consumer`, `check node` and `check cert` look at one thing and send no message. They have the
-/// same exit codes, and print one line with performance data.
+/// `check room`, `check consumer`, `check node` and `check cert` each check a single object and publish nothing. They
+/// have the same exit codes, and print one line with performance data.
 ///
-/// With --loop it publishes on a timer and keeps receiving while nodes stop and start, and counts lost messages,
+/// With --loop, the check keeps publishing and receiving while you stop and start nodes. It reports lost messages,
 /// duplicates, and the longest time without an acknowledgement.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -47,7 +47,7 @@ pub struct CheckArgs {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse::positive_duration)]
     pub critical: Duration,
 
-    /// Run until --for has passed, or Ctrl-C
+    /// Keep publishing and receiving until the time given by --for has passed, or until Ctrl-C
     #[arg(long = "loop", conflicts_with = "count")]
     pub repeat: bool,
 
@@ -111,9 +111,10 @@ pub enum Probe {
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         dead: Option<Bounds<u64>>,
     },
-    /// Checks one node, or all
+    /// Checks the health of one node, or of all nodes
     ///
-    /// Critical: it does not answer, or its disk is full. Warning: it is not ready, for example because it catches up.
+    /// The result is critical if a node does not answer or its disk is full. It is a warning if a node is not ready,
+    /// for example because it is still catching up.
     #[command(
         before_help = "Examples:
   unibusctl check node
@@ -121,18 +122,19 @@ pub enum Probe {
         after_help = "Next: unibusctl status"
     )]
     Node {
-        /// The node: name or id; by default all
+        /// Name or id of the node; by default all nodes
         #[arg(value_name = "NODE")]
         which: Option<String>,
     },
     /// Checks how soon the nodes' certificates expire
     ///
-    /// Exit codes are those of Nagios.
+    /// Exit codes follow Nagios.
     #[command(
         before_help = "Examples:
   unibusctl check cert
   unibusctl check cert --days 30,10",
-        after_help = "Next: unibusctl cert rotate, where the plan is kept"
+        after_help = "Next: unibusctl cert rotate --plan DIR, on the machine that has the folder from `unibus-node \
+                      plan`"
     )]
     Cert {
         /// Minimum number of days until expiry

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use crate::parse;
 
-/// Shows nodes, groups, leaders, lag, disk and agreement of the replicas
+/// Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
 ///
-/// Problems come first. The exit code only tells whether a node answered, unless --wait is given; `check` tests
+/// Problems are listed first. Without --wait, the exit code only says whether a node answered; use `check` to test
 /// whether the cluster works.
 ///
-/// The columns applied and lag are log entries, summed over all Raft groups; leads is the number of groups that the
-/// node leads. In a pipe, each node is one line of tab-separated fields, and the summary goes to standard error.
+/// The columns `applied` and `lag` count log entries, summed over all Raft groups. The column `leads` is the number of
+/// groups that the node leads. When the output is piped, each node is one line of tab-separated fields, and the summary
+/// goes to standard error.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -22,18 +23,18 @@ use crate::parse;
     after_help = "Next: unibusctl check"
 )]
 pub struct StatusArgs {
-    /// Wait until all nodes are ready and nothing is wrong, for as long as --timeout allows
+    /// Wait up to --timeout until all nodes are ready and the cluster reports no problems
     ///
     /// On a timeout the exit code is 5, and the error says what is still wrong.
     #[arg(long, conflicts_with = "watch")]
     pub wait: bool,
-    /// Repeat until Ctrl-C
+    /// Refresh the status until Ctrl-C
     #[arg(long)]
     pub watch: bool,
-    /// Interval, with --watch
+    /// Refresh interval for --watch
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse::positive_duration)]
     pub every: Duration,
-    /// Show each group too
+    /// Also list each Raft group
     #[arg(long)]
     pub groups: bool,
 }
@@ -43,17 +44,18 @@ pub struct StatusArgs {
 pub enum CertCommand {
     /// Shows the nodes' certificates and when they expire
     ///
-    /// Exit code 1 if one has less than 21 days left.
+    /// The exit code is 1 if a certificate expires in less than 21 days.
     #[command(
         before_help = "Examples:\n  unibusctl cert status\n  unibusctl cert status --json",
-        after_help = "Next: unibusctl cert rotate, where the plan is kept"
+        after_help = "Next: unibusctl cert rotate --plan DIR, on the machine that has the folder from `unibus-node \
+                      plan`"
     )]
     Status,
     #[allow(missing_docs)]
     Rotate(CertRotateArgs),
 }
 
-/// Gives the nodes new certificates while they run, one after another
+/// Renews the nodes' certificates, one node at a time and without a restart
 ///
 /// Run it on the machine that has the folder written by `unibus-node plan`, because the certificate authorities are in
 /// that folder. The nodes keep their keys, and open connections are not interrupted. To replace the authorities
@@ -66,7 +68,7 @@ pub enum CertCommand {
     after_help = "Next: unibusctl cert status"
 )]
 pub struct CertRotateArgs {
-    /// Only these nodes; by default all
+    /// Nodes whose certificates to renew; by default all
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
     /// The folder that `unibus-node plan` wrote

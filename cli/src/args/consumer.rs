@@ -15,8 +15,8 @@ pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
     /// A consumer belongs to the user who creates it. With a filter, a consumer is created in each matching room.
-    /// Settings that you omit keep their values. `--from SEQ` also moves an existing consumer: delivery continues at
-    /// that sequence, and earlier messages that were delivered but not acknowledged stay pending.
+    /// Settings that you omit keep their values. On an existing consumer, `--from SEQ` changes the position: delivery
+    /// continues at that sequence, and earlier messages that were delivered but not acknowledged stay pending.
     #[command(
         before_help = "Examples:
   unibusctl consumer put jobs.in workers --from earliest
@@ -29,8 +29,9 @@ pub enum ConsumerCommand {
     Put(ConsumerPutArgs),
     /// Lists your consumers and their backlogs
     ///
-    /// `backlog` counts messages that were never delivered, `unacked` those that a worker holds or that wait for a
-    /// retry, and `dead` the dead letters. `oldest` is the age of the oldest unacknowledged message.
+    /// `backlog` counts messages that have not been delivered yet. `unacked` counts messages that a worker is
+    /// processing or that are waiting for a retry. `dead` counts dead letters. `oldest` is the age of the oldest
+    /// unacknowledged message.
     #[command(
         before_help = "Examples:\n  unibusctl consumer list jobs.in\n  unibusctl consumer list 'jobs.>' --json",
         after_help = "Next: unibusctl consume SUBJECT NAME"
@@ -42,7 +43,8 @@ pub enum ConsumerCommand {
     },
     /// Delivers dead letters again
     ///
-    /// A message becomes a dead letter after the consumer's --deliveries-max deliveries. It stays in the room.
+    /// A message becomes a dead letter when it has been delivered --deliveries-max times without being acknowledged.
+    /// Dead letters stay in the room.
     #[command(
         before_help = "Examples:\n  unibusctl consumer retry jobs.in workers\n  unibusctl consumer retry jobs.in workers 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -57,7 +59,7 @@ pub enum ConsumerCommand {
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
     },
-    /// Moves a consumer to another position, as if it were new
+    /// Restarts a consumer from another position
     ///
     /// Delivery restarts at the new position, and unacknowledged messages before it are skipped. The command prints the
     /// previous position.
@@ -79,7 +81,7 @@ pub enum ConsumerCommand {
         #[arg(long, value_name = "SEQ|TIME|earliest|latest", value_parser = place::any)]
         to: Place,
     },
-    /// Stops the deliveries of a consumer; its workers finish what they have, and wait
+    /// Pauses a consumer; its workers finish their current messages and then wait
     #[command(
         before_help = "Examples:\n  unibusctl consumer pause jobs.in workers\n  unibusctl consumer pause 'jobs.>' workers",
         after_help = "Next: unibusctl consumer resume SUBJECT NAME"
@@ -211,7 +213,7 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequences of the messages
+        /// Sequence numbers of the messages
         #[arg(value_name = "SEQ", required_unless_present = "all")]
         sequences: Vec<u64>,
         /// Drop all dead letters
@@ -226,16 +228,16 @@ pub struct ConsumerPutArgs {
     /// The room, or a filter
     #[arg(value_name = "SUBJECT|FILTER")]
     pub rooms: SubjectFilter,
-    /// The consumer's name: 1 to 64 of a-z 0-9 . _ -
+    /// The consumer's name: 1 to 64 characters from a-z 0-9 . _ -
     pub name: ConsumerName,
 
-    /// Start of a new consumer: `earliest`, `latest` or a sequence [default: latest]
+    /// Start position of a new consumer: `earliest`, `latest` or a sequence number [default: latest]
     ///
-    /// A sequence also moves an existing consumer; `earliest` and `latest` leave it where it is.
+    /// A sequence number also moves an existing consumer; `earliest` and `latest` do not.
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
-    /// Time to acknowledge a message before it is delivered again [default: 30s]
+    /// Time that a worker has to acknowledge a message before it is delivered again [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ack_wait: Option<Duration>,
 
@@ -245,11 +247,12 @@ pub struct ConsumerPutArgs {
 
     /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
     ///
-    /// Messages waiting for a retry do not count. However, while 1,024 messages are waiting, no new ones are delivered.
+    /// Messages waiting for a retry do not count. However, once 1,024 messages are waiting for a retry, no new messages
+    /// are delivered.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub unacked_max: Option<u32>,
 
-    /// Pause before a failed message is delivered again; it doubles each time [default: 1s]
+    /// Delay before a failed message is delivered again; it doubles after each failure [default: 1s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub retry: Option<Duration>,
 
@@ -263,14 +266,17 @@ pub struct ConsumerPutArgs {
 
 /// Runs a worker that processes a consumer's messages, each at least once
 ///
-/// Without a command it prints the messages like `sub`, and acknowledges each once it is written, or in a pipe once
-/// the reader has taken it. With a command it runs that for each message, one after another, with the body as
-/// standard input and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES.
-/// If the command ends with exit code 0 the message is acknowledged, else it is delivered again later. For a file
-/// that `blob put` has stored, the input is the content of the file, and UNIBUS_FILE its name.
+/// Without a command, the worker prints the messages like `sub`. It acknowledges a message once it is written or, if
+/// the output is a pipe, once the next program has read it.
 ///
-/// Any number of these may run in parallel, on any machines: each message goes to one of them, and to another one if
-/// that one dies. Ctrl-C and SIGTERM end it once the running command has ended and its message is acknowledged.
+/// With a command, the worker runs the command for one message at a time. The command gets the body on standard input,
+/// and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES. Exit code 0
+/// acknowledges the message; after any other exit code it is delivered again later. For a file stored with `blob put`,
+/// standard input is the file's content and UNIBUS_FILE is its name.
+///
+/// You can run any number of workers, on any machines. Each message goes to one worker, and is delivered to another if
+/// that worker dies. On Ctrl-C or SIGTERM, the worker waits for the running command, acknowledges its message, and
+/// exits.
 ///
 /// With a filter, the worker serves the matching rooms in turn and keeps the order within each room. A room created
 /// while the worker runs is picked up within seconds, from its first message. `consumer list` with the same filter

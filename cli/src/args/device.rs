@@ -16,9 +16,9 @@ pub enum IdentityCommand {
     New(IdentityNewArgs),
     /// Protects an identity file with a passphrase
     ///
-    /// Reads the passphrase from the terminal, or else from the first line of standard input. From then on, commands
-    /// that sign in ask for it, or read it from the file that UNIBUS_PASSPHRASE_FILE names, or from the systemd
-    /// credential unibus-passphrase.
+    /// The passphrase is read from the terminal or, if there is no terminal, from the first line of standard input.
+    /// Afterwards, every command that signs in needs the passphrase. It can be typed at a prompt, or read from the file
+    /// named by UNIBUS_PASSPHRASE_FILE or from the systemd credential unibus-passphrase.
     #[command(
         before_help = "Examples:\n  unibusctl identity seal alice.identity",
         after_help = "Next: unibusctl whoami"
@@ -27,7 +27,7 @@ pub enum IdentityCommand {
         /// The identity file
         file: PathBuf,
     },
-    /// Removes the passphrase, for a service that starts unattended
+    /// Removes the passphrase from an identity file, so that a service can start unattended
     #[command(
         before_help = "Examples:\n  unibusctl identity unseal alice.identity",
         after_help = "Next: unibusctl identity seal FILE"
@@ -40,18 +40,18 @@ pub enum IdentityCommand {
 
 /// Creates an identity: a secret key file, and a public key file to give to an admin
 ///
-/// Writes HANDLE.identity (mode 0600; keep it, it cannot be restored) and HANDLE.pub (for
-/// `user add --key`). Existing files are never overwritten. Nothing leaves this machine.
+/// Writes HANDLE.identity (mode 0600; keep it safe, because it cannot be recovered) and HANDLE.pub (for `user add
+/// --key`). Existing files are never overwritten. Nothing leaves this machine.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
   unibusctl identity new bob
   unibusctl identity new scout --kind agent --owner bob --out /etc/scout
   unibusctl identity new carol --from old-identity.json",
-    after_help = "Next: an admin runs: unibusctl user add HANDLE --key HANDLE.pub"
+    after_help = "Next: ask an admin to run `unibusctl user add HANDLE --key HANDLE.pub`"
 )]
 pub struct IdentityNewArgs {
-    /// The user's name: 1 to 64 of a-z 0-9 . _ -, starting with a letter or digit
+    /// The user's name: 1 to 64 characters from a-z 0-9 . _ -, starting with a letter or digit
     pub handle: Handle,
     /// Directory for the two files
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -111,7 +111,7 @@ pub enum DeviceCommand {
         /// The user; by default you
         user: Option<Handle>,
     },
-    /// Creates another device of yours, for another machine
+    /// Creates an additional device, so that another machine can sign in as you
     ///
     /// Writes the new device's identity file (mode 0600). The device signs in as you but does not hold your user key,
     /// so it cannot add or revoke devices. If it is lost, you only need to revoke that device.
@@ -119,7 +119,8 @@ pub enum DeviceCommand {
         before_help = "Examples:
   unibusctl device add --out laptop.identity
   unibusctl device add --out ci.identity --kind service --expires 90d",
-        after_help = "Next: move the file to that machine; there: unibusctl profile add NAME --identity FILE ..."
+        after_help = "Next: move the file to the other machine, and run there: unibusctl profile add NAME --identity \
+                      FILE ..."
     )]
     Add {
         /// Output file for the identity; an existing file is never overwritten
@@ -129,11 +130,11 @@ pub enum DeviceCommand {
         #[command(flatten)]
         about: AboutArgs,
     },
-    /// Marks a user's key as verified, after they told you the id of one of their devices
+    /// Marks a user's key as verified, using a device id that the user gave you
     ///
     /// Ask the user for the id directly: `unibusctl whoami` prints it on their machine. From then on, this device
-    /// accepts only that key when it encrypts for the user or adds them to a room. Without verification, it trusts the
-    /// first key that it sees.
+    /// accepts only the verified key when it encrypts for the user or adds them to a room. Without verification, it
+    /// trusts the first key that it sees.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31
@@ -144,7 +145,8 @@ pub enum DeviceCommand {
         /// The device's id, all 32 digits
         #[arg(value_name = "ID")]
         device: DeviceId,
-        /// The user of the device; by default you, or a user with whom you share an encrypted room
+        /// The user who owns the device; by default it is looked up among you and the users who share an encrypted room
+        /// with you
         user: Option<Handle>,
     },
     /// Permanently disables a device that you no longer use
@@ -161,7 +163,7 @@ pub enum DeviceCommand {
 /// The device that a command is about.
 #[derive(Debug, clap::Args)]
 pub struct DeviceArgs {
-    /// The device's id, or the beginning of it
+    /// The device's id, or a unique prefix of it
     #[arg(value_name = "ID")]
     pub device: String,
 }

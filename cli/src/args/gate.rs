@@ -9,12 +9,14 @@ use crate::parse;
 
 /// Serves HTTP to programs without an SDK: curl, webhooks, scripts
 ///
-/// The gate signs in with the profile's device, so it reads and writes encrypted rooms, while the nodes still cannot.
-/// Programs send a token, which `gate token` creates; the file has only its hash, and changes of the file apply
-/// within seconds. By default the gate listens on loopback, and on other addresses only with TLS.
+/// The gate is an HTTP gateway. It signs in with the profile's device, so it can read and write encrypted rooms, which
+/// stay unreadable to the nodes. Programs authenticate with a token from `gate token`. The configuration file stores
+/// only each token's hash, and changes to tokens apply within seconds. By default the gate listens on loopback; any
+/// other address requires TLS.
 ///
-/// POST /rooms/SUBJECT publishes a message. With an Idempotency-Key it may be repeated for a day and is stored once.
-/// GET reads a range, waits for new messages, or follows the room as server-sent events.
+/// POST /rooms/SUBJECT publishes a message. If the request has an Idempotency-Key header, repeating it within a day
+/// stores the message only once. GET reads a range of messages, waits for new ones, or streams the room as server-sent
+/// events.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = false,
@@ -46,13 +48,13 @@ pub enum GateCommand {
         after_help = "Next: unibusctl gate --config FILE"
     )]
     Token {
-        /// Name for the token's purpose; messages posted with the token carry it
+        /// A name for the token, such as `ci`; it is attached to every message posted with the token
         #[arg(value_parser = parse::profile_name)]
         name: String,
-        /// Rooms to which it may publish; repeat it for more
+        /// Filter for the rooms that the token may publish to; may be repeated
         #[arg(long, value_name = "FILTER")]
         publish: Vec<SubjectFilter>,
-        /// Rooms that it may read; repeat it for more
+        /// Filter for the rooms that the token may read; may be repeated
         #[arg(long, value_name = "FILTER")]
         subscribe: Vec<SubjectFilter>,
     },

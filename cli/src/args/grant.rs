@@ -9,9 +9,9 @@ use unibus_proto::v1::Right;
 /// Commands of `grant`.
 #[derive(Debug, Subcommand)]
 pub enum GrantCommand {
-    /// Grants rights on all plaintext rooms whose subject matches, including future ones
+    /// Grants rights on all plaintext rooms that match a filter, including rooms created later
     ///
-    /// Granting a right again changes nothing. A grant does not open encrypted rooms: only their members can read
+    /// Granting a right again changes nothing. A grant gives no access to encrypted rooms: only their members can read
     /// them.
     #[command(
         before_help = "Examples:
@@ -20,10 +20,10 @@ pub enum GrantCommand {
         after_help = "Next: unibusctl auth can-i --as USER publish SUBJECT"
     )]
     Add(GrantArgs),
-    /// Withdraws rights that were granted on exactly this filter; streams that depend on them end
+    /// Revokes rights that were granted on exactly this filter
     ///
-    /// The command returns once every node enforces the change. If some nodes do not confirm, it names them and exits
-    /// with 3.
+    /// Open streams that depend on these rights are closed. The command returns once every node enforces the change. If
+    /// some nodes do not confirm, it names them and exits with 3.
     #[command(
         before_help = "Examples:\n  unibusctl grant remove alice publish 'agent.*.in'",
         after_help = "Next: unibusctl grant list"
@@ -50,7 +50,7 @@ pub struct GrantArgs {
     /// Rights, separated by commas
     #[arg(value_enum, value_delimiter = ',', value_name = "RIGHTS", required = true, num_args = 1)]
     pub rights: Vec<RightArg>,
-    /// Rooms: `*` stands for one token of the subject, a last `>` for one or more
+    /// Subject filter for the rooms: `*` matches one dot-separated token, and a final `>` matches one or more
     pub filter: SubjectFilter,
 }
 
@@ -86,7 +86,8 @@ impl From<RightArg> for Right {
 pub enum AuthCommand {
     /// Tells whether a user has a right on a room, and which rule decides that
     ///
-    /// Exit code: 0 yes, 1 no. The room need not exist. Asking for another user needs the cluster's admin role.
+    /// The exit code is 0 for yes and 1 for no. The room does not have to exist. To ask about another user, you need
+    /// the cluster's admin role.
     #[command(
         before_help = "Examples:
   unibusctl auth can-i publish agent.scout.in

@@ -8,10 +8,13 @@ use crate::parse;
 /// Commands of `group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
-    /// Lists the Raft groups: leader, preferred leader, and progress of the members
+    /// Lists the Raft groups with their leader, preferred leader and replication progress
     ///
-    /// A group whose leader is not the preferred node returns to it automatically once that node is healthy. lag
-    /// counts entries; log is the size of the log since the last snapshot.
+    /// Each group has a preferred leader. If another node leads the group, leadership moves back automatically once the
+    /// preferred node is healthy.
+    ///
+    /// The `lag` column shows how many log entries a member is behind. The `log` column shows the size of the Raft log
+    /// since the last snapshot.
     #[command(
         before_help = "Examples:\n  unibusctl group list\n  unibusctl group list --json",
         after_help = "Next: unibusctl group transfer GROUP NODE"
@@ -19,8 +22,8 @@ pub enum GroupCommand {
     List,
     /// Moves the leadership of a group to another node
     ///
-    /// Publishing continues meanwhile. The group stays there for ten minutes while the node is healthy, then it
-    /// returns to the preferred node. To empty a node, drain it.
+    /// Publishing continues during the transfer. The node stays leader for ten minutes, provided it is healthy; then
+    /// leadership moves back to the preferred node. To move all leaderships off a node, use `node drain`.
     #[command(
         before_help = "Examples:\n  unibusctl group transfer s3 n2\n  unibusctl group transfer meta n1",
         after_help = "Next: unibusctl group list"
@@ -29,7 +32,7 @@ pub enum GroupCommand {
         /// The group: meta, s1, s2, ...
         #[arg(value_parser = parse::group)]
         group: GroupId,
-        /// The node: name or id
+        /// Name or id of the node that should lead the group
         #[arg(value_name = "NODE")]
         which: String,
     },
@@ -51,11 +54,11 @@ pub struct VerifyArgs {}
 pub enum ConfigCommand {
     /// Shows the configuration of a node: every key, its value, and the source of the value
     ///
-    /// Flags override the environment, the environment overrides the file, and the file the defaults. Keys and
-    /// certificates are shown as paths.
+    /// The order of precedence is: flags, environment, configuration file, defaults. Keys and certificates are shown as
+    /// paths.
     #[command(
         before_help = "Examples:\n  unibusctl config effective --node n1\n  unibusctl --node n2 config effective --json",
-        after_help = "Next: unibus-node check-config FILE, on the host of the node"
+        after_help = "Next: unibus-node check-config FILE, on the node's host"
     )]
     Effective,
 }

@@ -21,19 +21,19 @@ pub enum KeyCommand {
 pub enum KeyBackupCommand {
     /// Creates a key backup and prints its recovery key, which is shown only once
     ///
-    /// The nodes store the backup and cannot read it. Anybody who has the recovery key and can sign in as you can
-    /// read everything that you can: keep it like a passphrase. Later keys of this device are added automatically.
-    /// Needs your first identity file, which has your user key.
+    /// The nodes store the backup and cannot read it. Anybody who has the recovery key and can sign in as you can read
+    /// everything that you can: keep it like a passphrase. Keys that this device gets later are added automatically.
+    /// You must run this command with your original identity file, because only that file holds your user key.
     #[command(
         before_help = "Examples:\n  unibusctl key backup create\n  (umask 077; unibusctl key backup create > recovery.key)",
         after_help = "Next: unibusctl key backup restore < recovery.key   # on another device"
     )]
     Create {
-        /// Replace the existing backup; its recovery key becomes useless
+        /// Replace the existing backup; the old recovery key stops working
         #[arg(long)]
         replace: bool,
     },
-    /// Restores the keys of your backup, with the recovery key from standard input
+    /// Restores your room keys from the backup, reading the recovery key from standard input
     ///
     /// From then on this device adds its own keys to the backup as well.
     #[command(

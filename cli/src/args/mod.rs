@@ -108,8 +108,8 @@ pub struct Cli {
 pub struct Global {
     /// Profile to use, as created by `profile add`: the cluster, and the identity to sign in with
     ///
-    /// The default is $UNIBUS_PROFILE, then the profile chosen by `profile use`, then `dev` if it exists, then the
-    /// only one.
+    /// The default is $UNIBUS_PROFILE, then the profile chosen by `profile use`, then `dev` if it exists, then the only
+    /// profile if there is just one.
     #[arg(long, global = true, value_name = "NAME", env = "UNIBUS_PROFILE", value_parser = parse::chosen_profile)]
     pub profile: Option<String>,
 
@@ -119,10 +119,11 @@ pub struct Global {
     #[arg(long, global = true, value_name = "NAME|ADDR")]
     pub node: Vec<String>,
 
-    /// Print JSON: an object, or one object per line for streams
+    /// Print JSON: one object, or one object per line for streams
     ///
-    /// Each object names its `schema`. Names are snake_case, times RFC 3339 in UTC, bodies base64; ids and hashes are
-    /// strings. Errors are one JSON object on standard error: code, retry, happened, remedy.
+    /// Each object has a `schema` field. Field names are snake_case, times are RFC 3339 in UTC, bodies are base64, and
+    /// ids and hashes are strings. An error is printed on standard error as one JSON object with the fields code,
+    /// retry, happened and remedy.
     #[arg(long, global = true)]
     pub json: bool,
 
@@ -130,11 +131,11 @@ pub struct Global {
     #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse::positive_duration)]
     pub timeout: Duration,
 
-    /// Answer yes to the question that a destructive command asks on a terminal
+    /// Skip the confirmation prompt of destructive commands
     #[arg(long, global = true)]
     pub yes: bool,
 
-    /// Print the events of the SDK: sign-ins, failovers, messages sent again
+    /// Print client events such as sign-ins, failovers and resent messages
     #[arg(long, short, global = true)]
     pub verbose: bool,
 
@@ -230,16 +231,16 @@ pub enum Command {
         after_help = "Next: unibusctl grant list USER"
     )]
     Auth(AuthCommand),
-    /// Identities: the key files that sign in
+    /// Creates and protects identities: the key files used to sign in
     #[command(
         subcommand,
         before_help = "Examples:
   unibusctl identity new bob
   unibusctl identity new scout --kind agent --owner bob --out /etc/scout",
-        after_help = "Next: an admin runs: unibusctl user add HANDLE --key HANDLE.pub"
+        after_help = "Next: ask an admin to run `unibusctl user add HANDLE --key HANDLE.pub`"
     )]
     Identity(IdentityCommand),
-    /// Your devices: one for each machine that signs in as you
+    /// Manages your devices: one for each machine that signs in as you
     #[command(
         subcommand,
         before_help = "Examples:
@@ -276,7 +277,7 @@ pub enum Command {
     Check(CheckArgs),
     #[allow(missing_docs)]
     Verify(VerifyArgs),
-    /// The audit log: a hash-chained record of what admins have done
+    /// Shows and verifies the audit log, a hash-chained record of admin actions
     #[command(
         subcommand,
         before_help = "Examples:
@@ -318,7 +319,7 @@ pub enum Command {
         subcommand,
         before_help = "Examples:
   unibusctl cert status",
-        after_help = "Next: unibus-node plan --help, where the authorities are kept"
+        after_help = "Next: unibus-node plan --help, on the machine that has the certificate authorities"
     )]
     Cert(CertCommand),
     /// Shows the configuration of a running node
@@ -329,7 +330,7 @@ pub enum Command {
         after_help = "Next: unibusctl status"
     )]
     Config(ConfigCommand),
-    /// Nodes of the cluster: drain, add, remove, replace
+    /// Lists, drains, adds, removes and replaces the nodes of the cluster
     #[command(
         subcommand,
         before_help = "Examples:
@@ -351,7 +352,7 @@ pub enum Command {
         after_help = "Next: unibusctl status"
     )]
     Bench(BenchCommand),
-    /// Profiles: the addresses of a cluster, and the identity to sign in with
+    /// Manages profiles: a cluster's addresses and the identity to sign in with
     #[command(
         subcommand,
         visible_alias = "context",
@@ -394,26 +395,26 @@ People:
   user         Manages the users who may sign in to the cluster
   grant        Manages grants: rights on all plaintext rooms that match a subject filter
   auth         Checks rights: who may do what, and why
-  identity     Identities: the key files that sign in
-  device       Your devices: one for each machine that signs in as you
+  identity     Creates and protects identities: the key files used to sign in
+  device       Manages your devices: one for each machine that signs in as you
   key          Backs up and restores your keys for encrypted rooms
   whoami       Shows the user and device that you are signed in as, and the profile
 Cluster:
-  status       Shows nodes, groups, leaders, lag, disk and agreement of the replicas
+  status       Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
   top          Shows nodes, rooms, consumers and connected users, the busiest first
   check        Tests the whole client path: sign in, publish, receive
   verify       Checks that all nodes hold the same data
-  audit        The audit log: a hash-chained record of what admins have done
+  audit        Shows and verifies the audit log, a hash-chained record of admin actions
   export       Prints users, grants, rooms, members and your consumers as a file
   apply        Updates users, grants, rooms, members and your consumers to match a file
   backup       Creates and verifies backups of the whole cluster
   group        Lists the Raft groups and moves their leaders
   cert         Shows and renews the nodes' TLS certificates
   config       Shows the configuration of a running node
-  node         Nodes of the cluster: drain, add, remove, replace
+  node         Lists, drains, adds, removes and replaces the nodes of the cluster
 Tools:
   bench        Measures throughput and latency
-  profile      Profiles: the addresses of a cluster, and the identity to sign in with
+  profile      Manages profiles: a cluster's addresses and the identity to sign in with
   support-bundle Collects diagnostics for a bug report into one archive, without secrets
   completions  Prints a completion script for a shell
   man          Writes the manual as man pages, one for each command

@@ -22,33 +22,34 @@ pub enum NodeCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Adds a waiting node to the cluster: it copies the data, then becomes a voter
+    /// Adds a node that is waiting to join the cluster
     ///
-    /// First create the node's folder with `unibus-node plan --add`, and start the node with it.
+    /// The new node copies the data and then becomes a voter. Before you run this command, create the node's folder
+    /// with `unibus-node plan --add` and start the node from that folder.
     #[command(
         before_help = "Examples:\n  unibusctl node add n4\n  unibusctl node add n4 --no-wait",
         after_help = "Next: unibusctl node list"
     )]
     Add(NodeArgs),
-    /// Tokens with which new hosts join as nodes
+    /// Creates tokens that let new hosts join the cluster as nodes
     #[command(
         subcommand,
         before_help = "Examples:\n  unibusctl node join-token create --out n4.token",
         after_help = "Next: on the new host: unibus-node join FILE"
     )]
     JoinToken(JoinTokenCommand),
-    /// Moves a node's leaderships away, and keeps it from leading until `undrain`
+    /// Moves all leaderships off a node, and keeps it from leading until `undrain`
     ///
-    /// When the command returns, the node leads nothing and can be stopped safely: the other nodes are ready, and
+    /// When the command returns, the node leads no Raft group and can be stopped safely: the other nodes are ready, and
     /// form a majority without it.
     #[command(
         before_help = "Examples:\n  unibusctl node drain n2",
-        after_help = "Next: stop the node; when it is back: unibusctl node undrain NODE"
+        after_help = "Next: stop the node; after restarting it, run `unibusctl node undrain NODE`"
     )]
     Drain(NodeArgs),
     /// Lets a drained node lead again
     ///
-    /// When the command returns, the node has caught up, and the next one may be drained.
+    /// When the command returns, the node has caught up, and you can drain the next node.
     #[command(before_help = "Examples:\n  unibusctl node undrain n2", after_help = "Next: unibusctl node list")]
     Undrain(NodeArgs),
     /// Permanently removes a node from the cluster
@@ -67,7 +68,7 @@ pub enum NodeCommand {
     Replace {
         #[command(flatten)]
         node: NodeArgs,
-        /// The node that asks to join: name or id
+        /// Name or id of the new node, which must be waiting to join
         #[arg(long, value_name = "NODE")]
         with: String,
     },
@@ -80,11 +81,11 @@ pub enum JoinTokenCommand {
     Create(JoinTokenArgs),
 }
 
-/// Creates a token, waits for the host that uses it, and admits that host
+/// Creates a join token, waits for a host to use it, and adds that host as a node
 ///
-/// Run it where `unibus-node plan` wrote its folder: the cluster's authorities are there, and sign the keys that the
-/// host has made. The token is valid for one host, while this command runs. It is a secret: anybody who has it can
-/// become a node.
+/// Run this command on the machine that has the folder written by `unibus-node plan`, because the certificate
+/// authorities in that folder must sign the new host's keys. The token works for one host, and only while this command
+/// is running. Keep it secret: anybody who has it can join as a node.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -106,7 +107,7 @@ pub struct JoinTokenArgs {
     /// Lifetime of the token
     #[arg(long, value_parser = parse::positive_duration, value_name = "DURATION", default_value = "1h")]
     pub expires: Duration,
-    /// Output file for the token (mode 0600); by default it is the first line of standard output
+    /// Output file for the token (mode 0600); by default the token is printed as the first line of standard output
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
@@ -114,11 +115,11 @@ pub struct JoinTokenArgs {
 /// The node that a change is about, and whether to wait for its completion.
 #[derive(Debug, clap::Args)]
 pub struct NodeArgs {
-    /// The node: name or id
+    /// Name or id of the node
     #[arg(value_name = "NODE")]
     pub which: String,
 
-    /// Return once the change is recorded; the cluster still carries it out
+    /// Return as soon as the change is recorded; the cluster completes it in the background
     #[arg(long)]
     pub no_wait: bool,
 }

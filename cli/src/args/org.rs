@@ -8,9 +8,17 @@ use unibus_proto::id::Handle;
 
 /// Updates users, grants, rooms, members and your consumers to match a file
 ///
-/// Prints each change (+ adds, ~ changes, - removes) and makes only what differs, so it can run every minute. What the
-/// file does not mention stays; so does what it leaves out of a list, unless --remove names that kind. A revoked
-/// user stays revoked unless --reinstate names the user. Exit code 3 if something cannot be done, with the reason.
+/// The command compares the file with the cluster, applies only the differences, and prints each change (+ added, ~
+/// changed, - removed). It is safe to run repeatedly.
+///
+/// Users, grants, rooms, members and consumers that the file does not list are kept, unless you name their kind with
+/// --remove. Even then, nothing is removed for a section that is missing or empty.
+///
+/// If the file lists a room or a user but omits one of its settings, that setting is reset to its default. Omitted
+/// settings of a consumer keep their current values.
+///
+/// A revoked user stays revoked unless you name the user with --reinstate. If a change cannot be made, the command
+/// prints the reason and exits with 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -28,7 +36,7 @@ pub struct ApplyArgs {
     /// Also remove objects of these kinds if the file does not list them
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub remove: Vec<Removal>,
-    /// Give these revoked users their access back, if the file lists them without `revoked = true`
+    /// Restore the access of these revoked users, if the file lists them without `revoked = true`
     #[arg(long, value_delimiter = ',', value_name = "USERS")]
     pub reinstate: Vec<Handle>,
 }
@@ -36,7 +44,7 @@ pub struct ApplyArgs {
 /// Things that `apply` removes only when told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Removal {
-    /// Users, who are revoked
+    /// Users (their access is revoked)
     Users,
     /// Grants
     Grants,
@@ -46,7 +54,7 @@ pub enum Removal {
     Members,
     /// Your consumers
     Consumers,
-    /// Messages that a shorter retention drops
+    /// Messages that a stricter retention limit in the file would delete
     Messages,
 }
 

@@ -43,7 +43,7 @@ pub enum UserCommand {
     /// Revokes a user's access, and closes their open streams
     #[command(
         before_help = "Examples:\n  unibusctl user revoke bob --yes",
-        after_help = "Next: unibusctl user reinstate HANDLE undoes it"
+        after_help = "Next: to undo this, run `unibusctl user reinstate HANDLE`"
     )]
     Revoke {
         /// The user
@@ -51,7 +51,8 @@ pub enum UserCommand {
     },
     /// Gives a revoked user access again
     ///
-    /// The key stays the same, so anybody who has the identity file can sign in. After a theft use `user rekey`.
+    /// The key stays the same, so anybody who has the identity file can sign in. If the file was stolen, use `user
+    /// rekey` instead.
     #[command(before_help = "Examples:\n  unibusctl user reinstate bob", after_help = "Next: unibusctl user list")]
     Reinstate {
         /// The user
@@ -64,7 +65,8 @@ pub enum UserCommand {
     /// an encrypted room again, an admin of that room must remove the user and add them back.
     #[command(
         before_help = "Examples:\n  unibusctl user rekey bob --key bob.pub --yes",
-        after_help = "Next: unibusctl device verify ID USER, with the id that `unibusctl whoami` prints at the new machine"
+        after_help = "Next: unibusctl device verify ID USER, with the id that `unibusctl whoami` prints on the \
+                      user's new machine"
     )]
     Rekey {
         /// The user
@@ -77,8 +79,8 @@ pub enum UserCommand {
 
 /// Adds a user, who can then sign in
 ///
-/// Adding the same user again changes nothing and is no error; another key under the same handle is refused: nothing
-/// is ever overwritten.
+/// Adding the same user with the same key again succeeds and changes nothing. If the handle already exists with a
+/// different key, the command fails and the existing user is unchanged.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

@@ -10,15 +10,15 @@ use crate::parse;
 
 /// Publishes messages to a room
 ///
-/// Each message is acknowledged once it is fsynced on a majority of the nodes; a lost answer is retried with the same
-/// id, so nothing is stored twice. Standard error reports the stored messages: `stored: sequence 1..4711, fsynced on
-/// a majority of 3`.
+/// Each message is acknowledged once it is fsynced on a majority of the nodes; if an acknowledgement is lost, the
+/// message is resent with the same id, so it is not stored twice. Standard error reports the stored messages: `stored:
+/// sequence 1..4711, fsynced on a majority of 3`.
 ///
-/// On failure, the last line of the error is the command that continues from there and stores nothing twice.
+/// On failure, the last line of the error is a command that resumes publishing without creating duplicates.
 ///
 /// Messages to an ephemeral room are sent once, to the current subscribers: `sent to 2 nodes, not stored`.
 ///
-/// `TRACEPARENT` in the environment makes the nodes' work part of that trace.
+/// If the environment variable `TRACEPARENT` is set, the nodes add their spans to that trace.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -47,12 +47,11 @@ pub struct PubArgs {
 
     /// Publish each line of standard input as a message
     ///
-    /// The line's terminator stays in the body, and a last line without one stays without, so that `sub --raw`
-    /// returns the same bytes.
+    /// Line endings are kept in the body and none are added, so `sub --raw` reproduces the input exactly.
     #[arg(long, conflicts_with = "body")]
     pub lines: bool,
 
-    /// Begin at this line of standard input; the first is 1
+    /// Start at this line of standard input, counting from 1
     #[arg(long, value_name = "NUMBER", requires = "lines", value_parser = clap::value_parser!(u64).range(1..))]
     pub from_line: Option<u64>,
 
@@ -62,9 +61,9 @@ pub struct PubArgs {
     #[arg(long, requires = "lines")]
     pub skip_long: bool,
 
-    /// A header of every message; may be repeated
+    /// Add this header to every message; may be repeated
     ///
-    /// Headers travel beside the body and stay readable to the nodes, also in encrypted rooms.
+    /// Headers are never encrypted: the nodes can read them even in encrypted rooms.
     #[arg(long, short = 'H', value_name = "NAME:VALUE", value_parser = parse::header)]
     pub header: Vec<(String, String)>,
 
@@ -80,14 +79,15 @@ pub struct PubArgs {
 
     /// Producer name for deduplication: a second run with the same name and input stores nothing twice
     ///
-    /// The name belongs to this device and room and is remembered for 24 h after its last message. The same name with
-    /// other input is refused (ID_REUSED).
+    /// The name belongs to this device and room and is remembered for 24 h after its last message. Reusing the name
+    /// with different input is refused (ID_REUSED).
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 
-    /// Continue a failed run without duplicates; RUN is printed in that run's error, and the input must be the same
+    /// Resume a failed run without creating duplicates
     ///
-    /// A run can be resumed for a day after its last message.
+    /// Take RUN from the error message of the failed run, and provide the same input again. A run can be resumed for a
+    /// day after its last message.
     #[arg(long, value_name = "RUN", conflicts_with = "producer")]
     pub resume: Option<ResumePoint>,
 }

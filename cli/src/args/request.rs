@@ -8,7 +8,8 @@ use unibus_proto::subject::Subject;
 /// shows who did. `--timeout` limits the wait. Exit codes: 1 the replier reported a failure, 5 no replier was free and
 /// nothing happened, 6 a replier took the request but did not reply in time.
 ///
-/// The room should be ephemeral. A stored room with consumers is refused: they would deliver the question as a job.
+/// The room should be ephemeral. A room that stores messages and has consumers is refused, because its workers would
+/// receive the request as a job.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -20,18 +21,18 @@ use unibus_proto::subject::Subject;
 pub struct RequestArgs {
     /// The room
     pub subject: Subject,
-    /// The question; `-` reads it from standard input, unless it stands after `--`
+    /// The request body; `-` reads it from standard input (after `--`, it is taken literally)
     #[arg(allow_negative_numbers = true)]
     pub body: String,
 }
 
 /// Answers the requests of a room with the output of a command
 ///
-/// The command runs for each request, one after another, with the question as standard input and the environment
-/// variables UNIBUS_SUBJECT and UNIBUS_USER; its standard output is the answer. If its exit code is not 0, the
-/// requester is told that it failed.
+/// The command runs for one request at a time. It gets the request on standard input, and the environment variables
+/// UNIBUS_SUBJECT and UNIBUS_USER. Its standard output is sent as the reply. If its exit code is not 0, the requester
+/// is told that the request failed.
 ///
-/// Any number of these may run in parallel, on any machines: each request is handled by one of them, once.
+/// You can run any number of repliers, on any machines. Each request is handled once, by one replier.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -47,7 +48,7 @@ pub struct ReplyArgs {
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 
-    /// Show the requester the output while the command still writes it
+    /// Stream the output to the requester while the command is still running
     #[arg(long)]
     pub stream: bool,
     /// Exit after this many requests

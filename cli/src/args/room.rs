@@ -13,8 +13,8 @@ use crate::place::{self, Place};
 pub enum RoomCommand {
     /// Creates a room with you as its admin
     ///
-    /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed: its creator signs the
-    /// subject, so that no node can pass off one room as another.
+    /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed, because its creator
+    /// signs the subject, so that no node can pass off one room as another.
     #[command(
         before_help = "Examples:
   unibusctl room create team.secrets
@@ -32,11 +32,11 @@ pub enum RoomCommand {
         /// Turn off end-to-end encryption, so that the nodes can read the messages
         #[arg(long)]
         plaintext: bool,
-        /// Store no messages: each is sent at once to the current subscribers, at most once. This cannot be changed
+        /// Store no messages; deliver each one at most once, to the current subscribers only. This cannot be changed
         /// later
         #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages"])]
         ephemeral: bool,
-        /// Let members who are added later read earlier messages: the member who adds them sends the keys
+        /// Let members who are added later read earlier messages; whoever adds a member sends them the keys
         #[arg(long, conflicts_with_all = ["plaintext", "ephemeral"])]
         share_history: bool,
         #[command(flatten)]
@@ -53,8 +53,8 @@ pub enum RoomCommand {
     Update {
         /// The room
         subject: Subject,
-        /// Let members who are added later read what is published from now on. Messages that were published under
-        /// another policy are not affected
+        /// Whether members who are added later can read the messages published from now on. Earlier messages are not
+        /// affected
         #[arg(long, value_name = "BOOL")]
         share_history: Option<bool>,
         #[command(flatten)]
@@ -89,9 +89,12 @@ pub enum RoomCommand {
     },
     /// Lets this device use an encrypted room again after the cluster was restored from a backup
     ///
-    /// A device refuses a room whose roster lacks a change that the device has seen, because a lying node could bring
-    /// a removed member back that way. Run this only if an admin confirms the restore, and after the room's admins
-    /// have repeated the lost removals. It lists the members before it asks. Then restart this device's programs.
+    /// A restore can undo recent membership changes. A device that has seen those changes then refuses to use the room,
+    /// because a malicious node could bring back a removed member in the same way.
+    ///
+    /// Run this command only after an admin has confirmed the restore, and the room's admins have repeated any member
+    /// removals that were lost. It lists the members and asks for confirmation. Afterwards, restart the programs that
+    /// use this device.
     #[command(
         before_help = "Examples:\n  unibusctl room accept-restore team.secrets",
         after_help = "Next: unibusctl room member list SUBJECT"
@@ -131,7 +134,7 @@ pub enum RoomCommand {
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,
     },
-    /// Members of a room and their roles
+    /// Manages the members of a room and their roles
     #[command(
         subcommand,
         before_help = "Examples:
@@ -182,8 +185,8 @@ pub enum MemberCommand {
     },
     /// Gives a member the keys of messages that were published before they joined
     ///
-    /// `room member add` does the same, for the devices that the user had at that time. Only rooms that were created
-    /// with `--share-history` allow it.
+    /// `room member add` already shares these keys, but only with the devices that the user has at that time. Use this
+    /// command for devices added later. The room must have `--share-history` turned on.
     #[command(
         before_help = "Examples:\n  unibusctl room member share team.notes bob",
         after_help = "Next: unibusctl room member list SUBJECT"
@@ -194,7 +197,7 @@ pub enum MemberCommand {
         /// The member
         user: Handle,
     },
-    /// Removes a user from a room; they can read and publish nothing after that
+    /// Removes a user from a room, so that they can no longer read it or publish to it
     #[command(
         visible_alias = "rm",
         before_help = "Examples:\n  unibusctl room member remove ops.dpkg bob --yes",
@@ -234,11 +237,11 @@ pub enum MemberCommand {
 /// A role in a room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RoomRoleArg {
-    /// Reads
+    /// May read
     Reader,
-    /// Reads and publishes
+    /// May read and publish
     Member,
-    /// Reads, publishes, and changes members and policy
+    /// May read, publish, and change the members and the policy
     Admin,
 }
 

@@ -7,13 +7,13 @@ use crate::time::{self, Moment};
 
 /// Prints the messages of rooms, stored and live
 ///
-/// A filter selects rooms: `*` stands for one token, a last `>` for one or more. Rooms created later are included. If
-/// a node fails, another one continues where it stopped: no gap, no duplicate.
+/// A filter selects rooms: `*` matches one dot-separated token, and a final `>` matches one or more. Rooms created
+/// later are included. If a node fails, the subscription continues on another node without gaps or duplicates.
 ///
-/// Messages of ephemeral rooms are printed as they are published: such a room has no history to read, and no end.
+/// Messages of ephemeral rooms are printed as they are published; these rooms have no stored messages to read.
 ///
-/// One message per line: time, subject, sequence, user, body. Binary bodies are shown by length and first bytes;
-/// `--raw` and `--json` print them in full.
+/// Each message is printed on one line: time, subject, sequence, user, body. Binary bodies are abbreviated to their
+/// length and first bytes; `--raw` and `--json` print them in full.
 ///
 /// The command exits when its output is closed. With `--count` and an explicit `--timeout`, it exits with 3 if fewer
 /// messages arrive in that time.
@@ -33,14 +33,15 @@ pub struct SubArgs {
     /// A room's subject, or a filter over the rooms that you may read
     pub filter: SubjectFilter,
 
-    /// Start position: `earliest`, `latest` or a sequence
+    /// Start position: `earliest`, `latest` or a sequence number
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
-    /// Start at a time, or a duration ago, by the clock of the nodes
+    /// Start with the messages published since this time, according to the nodes' clocks
     ///
-    /// `15m`; `14:00`, `yesterday 14:00` or `2026-12-23 14:00` in the time zone of this machine;
-    /// `2026-12-23T14:00:00Z`, as `sub` prints it.
+    /// Give a duration such as `15m` to start that long ago. Give `14:00`, `yesterday 14:00` or `2026-12-23 14:00` for
+    /// a time in this machine's time zone. A full timestamp as printed by `sub`, such as `2026-12-23T14:00:00Z`, also
+    /// works.
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
     pub since: Option<Moment>,
 
@@ -79,6 +80,6 @@ pub struct SubArgs {
 pub struct ExplainArgs {
     /// The room
     pub subject: Subject,
-    /// The message's sequence, as `sub` prints it
+    /// The message's sequence number, as printed by `sub`
     pub sequence: u64,
 }

@@ -45,9 +45,9 @@ pub enum ProfileCommand {
     },
 }
 
-/// Adds a profile, or replaces the one of this name
+/// Adds a profile, or replaces an existing profile with the same name
 ///
-/// A profile holds paths and addresses, no secret. The nodes' certificates are checked only against --ca.
+/// A profile contains only paths and addresses, never secrets. The nodes' certificates are checked only against --ca.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -63,7 +63,7 @@ pub struct ProfileAddArgs {
     #[arg(long, value_name = "FILE")]
     pub identity: PathBuf,
 
-    /// The certificate authority of the cluster's client port, PEM
+    /// PEM file with the certificate authority that signed the nodes' client-port certificates
     #[arg(long, value_name = "FILE")]
     pub ca: PathBuf,
 
@@ -95,7 +95,7 @@ pub struct CompletionsArgs {
     after_help = "Next: man unibusctl-room-create"
 )]
 pub struct ManArgs {
-    /// An existing folder
+    /// Output folder, which must exist
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
 }

@@ -18,9 +18,10 @@ pub enum TopOrder {
 
 /// Shows nodes, rooms, consumers and connected users, the busiest first
 ///
-/// in/s and out/s count messages that a node stored and delivered for its clients. Rooms are those that you may read.
-/// Admins also see who is connected, and the consumers of all users. On a terminal the screen is renewed until Ctrl-C;
-/// in a pipe each line begins with node, room, consumer or user.
+/// The columns in/s and out/s show how many messages per second a node stored and delivered for its clients. Only rooms
+/// that you may read are listed. Admins also see who is connected, and the consumers of all users. On a terminal the
+/// screen refreshes until Ctrl-C. When the output is piped, each line begins with its type: node, room, consumer or
+/// user.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -30,15 +31,15 @@ pub enum TopOrder {
     after_help = "Next: unibusctl check consumer SUBJECT NAME --waiting 1000"
 )]
 pub struct TopArgs {
-    /// Only rooms that this filter selects
+    /// Show only the rooms that match this filter
     pub filter: Option<SubjectFilter>,
     /// Order of the rooms
     #[arg(long, value_enum, default_value = "rate")]
     pub by: TopOrder,
-    /// Interval, over which the rates are measured
+    /// Refresh interval; rates are measured over this time
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse::positive_duration)]
     pub every: Duration,
-    /// Measure one interval, print and end
+    /// Measure one interval, print the result and exit
     #[arg(long)]
     pub once: bool,
     /// Maximum number of rows per table; by default what fits on the terminal, or 100 in a pipe
@@ -48,10 +49,12 @@ pub struct TopArgs {
 
 /// Collects diagnostics for a bug report into one archive, without secrets
 ///
-/// The file has status, topology, groups, nodes, configuration and versions as the nodes report them, and the end of the
-/// audit log without names of users and rooms. On a host of a node it also has the end of the node's log from the
-/// journal. What looks like a key, token or password is removed. The file's README.txt lists its content: read it before
-/// you pass the file on. Exit code 3 if a part could not be collected; missing.txt in the file says why.
+/// The archive contains the status, topology, groups, nodes, configuration and versions that the nodes report, and the
+/// latest audit log entries without user and room names. If you run the command on a node's host, it also contains the
+/// end of that node's log from the systemd journal. Anything that looks like a key, token or password is removed.
+///
+/// README.txt in the archive lists the contents; read it before you share the archive. If a part could not be
+/// collected, the exit code is 3 and missing.txt in the archive says why.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -63,10 +66,10 @@ pub struct SupportBundleArgs {
     /// The file to write; an existing one is not overwritten [default: unibus-support-TIME.tar.gz]
     #[arg(value_name = "FILE.tar.gz")]
     pub file: Option<PathBuf>,
-    /// Add the end of this log; repeat it for more
+    /// Also include the end of this log file; may be repeated
     #[arg(long, value_name = "FILE")]
     pub log: Vec<PathBuf>,
-    /// Lines of each log
+    /// Number of lines to include from the end of each log
     #[arg(long, value_name = "LINES", default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub lines: u32,
 }
