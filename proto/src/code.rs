@@ -97,61 +97,68 @@ macro_rules! codes {
 }
 
 codes! {
-    /// A malformed name, subject, size, frame, signature or document.
+    /// The request contains a malformed name, subject, frame, signature or document, or has an invalid size.
     Invalid = "INVALID", InvalidArgument, Never, None;
-    /// No valid sign-in; sign in (again).
+    /// The caller is not signed in, or the sign-in is no longer valid. Sign in again.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, AfterRepair, None;
-    /// The caller may read the object but not do this, or is revoked.
+    /// The caller may read the object but lacks the right for this operation, or has been revoked.
     Forbidden = "FORBIDDEN", PermissionDenied, Never, None;
-    /// No such room, or no right to read it.
+    /// The room does not exist, or the caller may not read it.
     RoomNotFound = "ROOM_NOT_FOUND", NotFound, Never, None;
-    /// No such user.
+    /// The user does not exist.
     UserNotFound = "USER_NOT_FOUND", NotFound, Never, None;
-    /// No such device, or it has ended.
+    /// The device does not exist, or is no longer active.
     DeviceNotFound = "DEVICE_NOT_FOUND", NotFound, Never, None;
-    /// The caller has no such consumer in the room.
+    /// The caller has no consumer with this name in the room.
     ConsumerNotFound = "CONSUMER_NOT_FOUND", NotFound, Never, None;
-    /// Another object has this name or id.
+    /// An object with this name or id already exists.
     AlreadyExists = "ALREADY_EXISTS", AlreadyExists, Never, None;
-    /// A signed document does not follow the newest one: re-read and sign again.
+    /// A signed document, such as a roster event, is not based on the latest version. Read the latest version and sign
+    /// again.
     SequenceMismatch = "SEQUENCE_MISMATCH", Aborted, AfterRepair, None;
-    /// The key generation of an encrypted room is another one by now: seal the message anew.
+    /// The encrypted room has switched to new keys since the message was encrypted. Encrypt the message again with a
+    /// new key.
     EpochStale = "EPOCH_STALE", FailedPrecondition, AfterRepair, None;
-    /// The room is encrypted, and the message is not.
+    /// The room is encrypted, but the message is not.
     NotEncrypted = "NOT_ENCRYPTED", InvalidArgument, Never, None;
-    /// A message's number is not the next one: send it again after those before it.
+    /// The message's producer number is not the next one expected. Send the earlier messages first, then this one
+    /// again.
     OutOfOrder = "OUT_OF_ORDER", Aborted, AfterRepair, None;
-    /// The producer is not known, or too old: open a new one.
+    /// The producer is unknown or has expired. Open a new producer.
     UnknownProducer = "UNKNOWN_PRODUCER", Aborted, AfterRepair, None;
-    /// The same message or request id came with other content.
+    /// The message id or request id was already used with different content.
     IdReused = "ID_REUSED", Aborted, Never, None;
     /// The room has been removed.
     RoomClosed = "ROOM_CLOSED", FailedPrecondition, Never, None;
-    /// The request needs a newer version, or something that this one does not do.
+    /// The request needs a newer version of the nodes, or uses a feature that this version does not support.
     VersionSkew = "VERSION_SKEW", FailedPrecondition, Never, None;
-    /// A position outside the timeline: between floor and head it would be valid.
+    /// The requested sequence number has been deleted from the room, or the room has not reached it yet. The error
+    /// gives the valid range (`floor` to `head`).
     OutOfRange = "OUT_OF_RANGE", OutOfRange, AfterRepair, None;
-    /// Too many requests: wait for the hinted time.
+    /// The caller has sent too many requests. Wait for the time given in the error, then retry.
     RateLimited = "RATE_LIMITED", ResourceExhausted, Safe, None;
-    /// A quota or limit on the number of objects is reached.
+    /// A quota or a limit on the number of objects has been reached.
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Never, None;
-    /// The node or the subscriber is behind: wait for the hinted time, or resume.
+    /// The node is overloaded or behind, or the subscriber has fallen behind. Wait for the time given in the error and
+    /// retry, or resume the subscription.
     Overloaded = "OVERLOADED", ResourceExhausted, Safe, None;
-    /// The leader, or a majority of the group's nodes, has no disk space for it. Nothing was stored.
+    /// The leader, or a majority of the group's nodes, is out of disk space. Nothing was stored.
     DiskFull = "DISK_FULL", ResourceExhausted, Safe, None;
-    /// This node does not lead the group; refused before it was proposed.
+    /// This node is not the leader of the Raft group, and refused the request before writing it to the log.
     NotLeader = "NOT_LEADER", Unavailable, Safe, None;
-    /// The group has no leader: no quorum, or an election is under way. Nothing was proposed.
+    /// The Raft group has no leader, because it lacks a quorum or an election is under way. Nothing was written to the
+    /// log.
     NoLeader = "NO_LEADER", Unavailable, Safe, None;
-    /// This node takes no more: it is shutting down, its disk is full, or the user has too many connections to it; use another.
+    /// This node cannot serve the request: it is shutting down, it is cut off from the leader, its disk is full, or the
+    /// user has too many connections to it. Use another node.
     Draining = "DRAINING", Unavailable, Safe, None;
-    /// The node could not be reached; nothing was sent.
+    /// The node could not be reached, so the request was not sent.
     Unreachable = "UNREACHABLE", Unavailable, Safe, None;
-    /// Proposed, but the answer was lost: it may have happened.
+    /// The request was submitted, but its result is unknown. It may have taken effect.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unknown, SameId, Unknown;
-    /// Damage to stored bytes was found; they are not served.
+    /// The node found that stored data is damaged, and does not serve that data.
     Corrupt = "CORRUPT", DataLoss, Never, None;
-    /// A defect of the program.
+    /// The request ran into a bug in unibus.
     Internal = "INTERNAL", Internal, SameId, Unknown;
 }
 

@@ -16,17 +16,18 @@ pub const HEADER_VALUE_BYTES_MAX: usize = 4 << 10;
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Messages of a publish request.
 pub const BATCH_MESSAGES_MAX: usize = 256;
-/// Bytes of messages at which a publish request is full.
+/// Size at which the SDK stops adding messages to a publish request.
 pub const REQUEST_BYTES_TARGET: usize = 256 << 10;
-/// Messages of a log entry. The fixed cost of an entry, on each node, is that of about forty messages.
+/// Maximum number of messages in a Raft log entry. Large entries pay off: on each node, the overhead of one entry
+/// equals the cost of about forty messages.
 pub const ENTRY_MESSAGES_MAX: usize = 1_024;
-/// Bytes of messages at which a log entry is closed.
+/// Size at which a node stops adding messages to a Raft log entry.
 pub const ENTRY_BYTES_TARGET: usize = 1 << 20;
-/// Commands of a log entry.
+/// Maximum number of commands in a Raft log entry.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 256;
-/// Bytes of a gRPC message.
+/// Maximum size of a gRPC message.
 pub const DECODE_BYTES_MAX: usize = BATCH_BYTES_MAX + (64 << 10);
-/// Bytes of a frame between nodes: an append of several entries.
+/// Maximum size of a frame between nodes. One frame may carry several log entries.
 pub const PEER_FRAME_BYTES_MAX: usize = 16 << 20;
 /// Bytes of a subject or filter.
 pub const SUBJECT_BYTES_MAX: usize = 255;
@@ -44,22 +45,22 @@ pub const ROOMS_MAX: u64 = 1_000_000;
 pub const DEVICES_MAX: usize = 100;
 /// Ended devices that a user's list names: it names every one that ever ended.
 pub const ENDED_DEVICES_MAX: usize = 4_096;
-/// Bytes of a signed roster event with its proof.
+/// Maximum size of a signed roster event, including its proof.
 pub const ROSTER_ENTRY_BYTES_MAX: usize = 16 << 10;
-/// Bytes of a signed device bundle; it is part of every roster event's proof.
+/// Maximum size of a signed device bundle. The proof of every roster event includes one.
 pub const DEVICE_BUNDLE_BYTES_MAX: usize = 4 << 10;
-/// Bytes of a signed device list.
+/// Maximum size of a signed device list.
 pub const DEVICE_LIST_BYTES_MAX: usize = 256 << 10;
-/// Unclaimed one-time keys that a device may have published.
+/// Maximum number of unclaimed one-time keys per device.
 pub const ONE_TIME_KEYS_MAX: u32 = 100;
-/// One-time keys that a user may claim of a device before it publishes new ones; after that the user gets the
-/// fallback key.
+/// Maximum number of one-time keys that one user may claim from a device. Until the device uploads new keys, that user
+/// then gets the device's fallback key.
 pub const ONE_TIME_KEYS_PER_TAKER_MAX: u32 = 20;
-/// Rooms that get another epoch by one command.
+/// Maximum number of rooms whose epoch (key generation) one command increases.
 pub const EPOCH_BUMPS_MAX: usize = 256;
-/// Devices of which keys are claimed, or to which letters are sent, in one request.
+/// Maximum number of devices in one request that claims keys or sends letters.
 pub const DEVICES_PER_REQUEST_MAX: usize = 250;
-/// Bytes of a letter between devices.
+/// Maximum size of a letter from one device to another.
 pub const MAIL_BYTES_MAX: usize = 64 << 10;
 /// Consumers that a user has in a room.
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
@@ -69,24 +70,27 @@ pub const UNACKED_MAX: u32 = 1_024;
 pub const DEAD_MAX: u32 = 1_024;
 /// Longest wait of a fetch for a message.
 pub const FETCH_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Letters in a mailbox.
+/// Maximum number of letters in a device's mailbox.
 pub const MAILBOX_LETTERS_MAX: u32 = 10_000;
-/// Bytes in a mailbox.
+/// Maximum total size of the letters in a device's mailbox.
 pub const MAILBOX_BYTES_MAX: u64 = 16 << 20;
 /// Keys in the backup of a user.
 pub const BACKUP_KEYS_MAX: u32 = 100_000;
-/// Bytes of a sealed key in a backup.
+/// Maximum size of one encrypted key in a key backup.
 pub const BACKUP_KEY_BYTES_MAX: usize = 1 << 10;
 /// Subscriptions of a node.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
-/// Bytes queued for a subscriber before it goes back to reading from disk.
+/// Maximum size of a subscriber's queue of live messages. If the queue overflows, the subscription reads from disk
+/// until it has caught up.
 pub const SUBSCRIBER_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Bytes of ephemeral messages queued for another node before the oldest are dropped.
+/// Maximum size of the queue of ephemeral messages for another node. If the queue overflows, the oldest messages are
+/// dropped.
 pub const EPHEMERAL_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Ephemeral rooms that the subscribers of a node listen to.
+/// Maximum number of ephemeral rooms with subscribers on one node.
 pub const EPHEMERAL_ROOMS_PER_NODE_MAX: usize = 100_000;
-/// Time for which a node serves the ephemeral rooms of a shard after the last confirmation that it has applied all
-/// committed entries: longer than an election, and no caller waits longer for a leader.
+/// Duration of a node's lease on a shard's ephemeral rooms. The node serves those rooms only for this long after the
+/// leader last confirmed that the node is up to date. The value is long enough to outlast an election, and equals the
+/// time that a caller waits for a leader.
 pub const LEASE: Duration = Duration::from_secs(2);
 /// Unresolved messages of a producer, and the least number of its answers that are kept.
 pub const PRODUCER_WINDOW: u64 = 1_024;
@@ -96,23 +100,26 @@ pub const PRODUCERS_PER_USER_MAX: u32 = 10_000;
 /// Time after its opening stamp within which a producer must be opened, and after its last use for which it is
 /// remembered, unless it states less.
 pub const PRODUCER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// Time within which a producer that states its own lifetime must be opened, and the least lifetime that it may
-/// state.
+/// Minimum lifetime that a producer may request. A producer that requests its own lifetime must also send its first
+/// request within this time of its creation.
 pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
-/// A number that no message has. A request with it stores nothing and is answered OUT_OF_ORDER with the next number,
-/// or UNKNOWN_PRODUCER.
+/// Reserved message number with which a client asks for the state of a producer. The request stores nothing, and the
+/// answer is `OUT_OF_ORDER` with the next expected number, or `UNKNOWN_PRODUCER`.
 pub const PRODUCER_QUESTION: u64 = 1 << 62;
 /// Entries of the audit log that are kept; the oldest go first.
 pub const AUDIT_ENTRIES_MAX: u64 = 100_000;
 /// Time for which the signed roster of a removed room is kept, so that members who were away can verify the removal.
 pub const REMOVED_ROOM_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Time for which answers to mutations are remembered.
+/// Time for which the cluster remembers its answer to a request that changes state, so that a retry gets the same
+/// answer.
 pub const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// Bytes of proposals in flight on a node.
+/// Maximum total size of the publishes that a node has in flight.
 pub const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
-/// Bytes of all other commands in flight on a node: changes of users, rooms, members, nodes.
+/// Maximum total size of the other commands that a node has in flight, such as changes to users, rooms, members and
+/// nodes.
 pub const COMMAND_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
-/// Log entries of one shard in flight from one node before a batch waits.
+/// Number of log entries that a node keeps in flight per shard on a local network; further messages are collected into
+/// the next batch. Above a round trip of 5 ms, the number grows by one for every 2 ms.
 pub const BATCHES_IN_FLIGHT: usize = 2;
 /// Connections of one user.
 pub const CONNECTIONS_PER_USER_MAX: usize = 64;
@@ -120,34 +127,36 @@ pub const CONNECTIONS_PER_USER_MAX: usize = 64;
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 /// Subscriptions and publish streams of a connection; the others are left for calls.
 pub const LONG_STREAMS_PER_CONNECTION_MAX: usize = 960;
-/// Requests of a connection whose messages are read at the same time; further ones wait. Versions before feature
-/// level 5 refuse more requests that wait for their answers, so the SDK sends no more.
+/// Maximum number of requests per connection that a node reads at the same time; further requests wait. Nodes below
+/// feature level 5 refuse requests when this many are unanswered, so the SDK never has more outstanding.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 64;
-/// Bytes of a page; with one more item it still fits into the default limit of clients (4 MiB).
+/// Maximum size of a page of results. Even with one more item, a page fits into the 4 MiB that gRPC clients accept by
+/// default.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Connections of a node.
 pub const CONNECTIONS_MAX: usize = 2_000;
 /// Longest lifetime of a token.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(15 * 60);
-/// Time in which a challenge must be answered.
+/// Time within which a sign-in challenge must be answered.
 pub const CHALLENGE_LIFETIME: Duration = Duration::from_secs(60);
-/// Unanswered challenges of a node.
+/// Maximum number of unanswered sign-in challenges per node.
 pub const CHALLENGES_MAX: usize = 10_000;
 /// Largest number of items of a page.
 pub const PAGE_MAX: u32 = 1_000;
-/// Items of a page without a requested size.
+/// Number of items per page if the request gives no page size.
 pub const PAGE_DEFAULT: u32 = 100;
-/// Bytes at which a segment is sealed.
+/// Size at which a segment file is completed and a new one is started.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
-/// Shard groups of a new cluster.
+/// Default number of shards in a new cluster.
 pub const SHARDS_DEFAULT: u32 = 8;
 /// Largest number of shard groups.
 pub const SHARDS_MAX: u32 = 64;
 /// Nodes of a cluster: each of them votes in every group.
 pub const NODES_MAX: usize = 5;
-/// Largest lead of the log time over the median of the voters' clocks.
+/// Maximum amount by which log time may be ahead of the median of the voters' clocks.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
-/// Time within which a caller without a quorum learns the reason.
+/// Time after which a request fails if its Raft group has no quorum. Four round trips between the nodes are added to
+/// it.
 pub const PROPOSE_PATIENCE: Duration = Duration::from_secs(2);
 
 const _: () = {
