@@ -21,31 +21,33 @@ pub struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  unibus-node dev                              three real nodes, to try it out
-  unibus-node plan cluster.toml --out plan/    a folder for each host
-  unibus-node plan --out plan/ --send          copies them over ssh
+  unibus-node dev                              try out a local cluster
+  unibus-node plan cluster.toml --out plan/    create a folder per host
+  unibus-node plan --out plan/ --send          copy the folders over ssh
   unibus-node plan --out plan/ --add n4 --host 10.0.0.4 --replaces n3
-  unibus-node check-host --peer 10.0.0.1:7401  is this machine good enough?
+  unibus-node check-host --peer 10.0.0.1:7401  test this machine and a link
   unibus-node check-config /etc/unibus/node.toml
   unibus-node run --config /etc/unibus/node.toml
   unibus-node probe readyz --config /etc/unibus/node.toml
-  unibus-node join n4.token                    one more node
+  unibus-node join n4.token                    add this host as a node
   unibus-node admin add --config /etc/unibus/node.toml --key alice.pub
 
-Exit codes: 0 done, 1 refused or failed, 2 usage. Then try: unibusctl status";
+Exit codes: 0 success, 1 refused or failed, 2 wrong command line.
+
+Once the cluster is running, check it with: unibusctl status";
 
 /// The commands of `unibus-node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run three real nodes on this machine, with a first admin and a client profile named "dev"
+    /// Run a three-node cluster on this machine, with an admin user and a client profile named "dev"
     Dev(Dev),
-    /// Run `dev`, and send and read a first encrypted message with the unibusctl beside this program
+    /// Start a cluster as `dev` does, then use unibusctl to send and read a first encrypted message
     Demo(Dev),
-    /// Create a cluster from a list of hosts: ids, keys, certificates and a folder for each host
+    /// Prepare a cluster from a list of hosts: generate ids, keys, certificates and one folder per host
     Plan(PlanArgs),
-    /// Check what would keep a node from starting: keys, certificates, ports, names
+    /// Check a node's configuration, keys, certificates, ports and host names without starting it
     CheckConfig(CheckConfig),
-    /// Check whether this machine is good enough for a node: disk, clock, limits, memory, network
+    /// Check whether this machine's disk, clock, limits, memory and network are good enough for a node
     CheckHost(CheckHost),
     /// Run a node
     Run(Run),
@@ -53,7 +55,7 @@ pub enum Command {
     Probe(Probe),
     /// Add this host to an existing cluster, with a join token, and run the node
     Join(Join),
-    /// Sign the application of a host with a join token
+    /// Issue certificates for a host that is joining with a token
     #[command(hide = true)]
     Admit(Admit),
     /// Turn this node into a cluster of its own, after a majority of the nodes is permanently lost
@@ -65,7 +67,7 @@ pub enum Command {
     Admin(Admin),
     /// Print a completion script for a shell
     Completions(Completions),
-    /// Write the manual as man pages, one for each command
+    /// Write a man page for each command
     Man(Man),
 }
 
@@ -74,7 +76,7 @@ pub enum Command {
 #[command(after_help = "Example:
   unibus-node completions bash > /etc/bash_completion.d/unibus-node")]
 pub struct Completions {
-    /// The shell
+    /// The shell to generate completions for
     #[arg(value_enum)]
     pub shell: Shell,
 }
@@ -84,14 +86,14 @@ pub struct Completions {
 #[command(after_help = "Example:
   unibus-node man /usr/local/share/man/man1")]
 pub struct Man {
-    /// An existing folder
+    /// Folder to write the man pages to; it must exist
     pub dir: PathBuf,
 }
 
 /// The commands of `admin`.
 #[derive(Debug, Subcommand)]
 pub enum Admin {
-    /// Add an admin: the first one, or one more when all admins have lost their keys
+    /// Add the first admin of a cluster, or a new admin when all existing admins have lost their keys
     Add(AdminAdd),
 }
 
@@ -101,7 +103,7 @@ pub enum Admin {
   unibusctl identity new alice
   sudo unibus-node admin add --config /etc/unibus/node.toml --key alice.pub")]
 pub struct AdminAdd {
-    /// The configuration of the node on this host
+    /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
     /// The admin's public key file, written by `unibusctl identity new`
@@ -112,10 +114,10 @@ pub struct AdminAdd {
 /// Arguments of `dev` and `demo`.
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Directory of the nodes; an existing one is resumed
+    /// Directory for the nodes' files. If it already holds a cluster, that cluster is resumed
     #[arg(long, default_value = "./unibus-dev")]
     pub dir: PathBuf,
-    /// Delete the directory with all messages, users and keys in it, and start with a new cluster
+    /// Delete the directory, including all messages, users and keys, and start a new cluster
     #[arg(long)]
     pub fresh: bool,
     /// Number of nodes
@@ -126,18 +128,19 @@ pub struct Dev {
 /// Arguments of `plan`.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// The list of hosts (cluster.toml). With an existing plan, additional `[[node]]` entries are added to it; changed
-    /// or missing entries are refused
+    /// File that lists the hosts (cluster.toml). If the plan already exists, new `[[node]]` entries are added to it,
+    /// and changing or removing an entry is an error
     #[arg(required_unless_present_any = ["add", "renew", "send"])]
     pub cluster: Option<PathBuf>,
-    /// The plan's folder: a new one, or an existing plan to add nodes to; never overwritten
+    /// Folder to write the plan to. If it already holds a plan, nodes are added to that plan, and nothing is
+    /// overwritten
     #[arg(long, default_value = "plan")]
     pub out: PathBuf,
-    /// Renew the certificates or authorities of an existing plan; then copy the files to the hosts, whose nodes load
-    /// them while they run
+    /// Renew the certificates or certificate authorities of an existing plan. Afterwards, copy the new files to the
+    /// hosts; the nodes load them without a restart
     #[arg(long, value_enum, conflicts_with_all = ["cluster", "add"])]
     pub renew: Option<Renewal>,
-    /// Add a node with this name to an existing plan; nothing else in it is changed
+    /// Add a node with this name to an existing plan, leaving the other nodes unchanged
     #[arg(long, value_name = "NAME", requires = "host", conflicts_with = "cluster")]
     pub add: Option<String>,
     /// With --add: DNS name or IP address of the new node
@@ -146,8 +149,8 @@ pub struct PlanArgs {
     /// With --add: the node that the new one replaces
     #[arg(long, value_name = "NAME", requires = "add")]
     pub replaces: Option<String>,
-    /// Copy each folder to /etc/unibus on its host, over ssh as root or a user with sudo. Asks for confirmation first,
-    /// and skips hosts that are already set up as a node
+    /// Copy each node's folder to /etc/unibus on its host over ssh, as root or as a user with sudo. Asks for
+    /// confirmation first, and skips hosts that are already set up as a node
     #[arg(long, conflicts_with = "renew")]
     pub send: bool,
     /// With --send: do not ask for confirmation
@@ -169,16 +172,16 @@ impl PlanArgs {
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "New node")]
 pub struct HostPlace {
-    /// DNS name or IP address for the other nodes, if it differs from that for clients
+    /// DNS name or IP address at which the other nodes reach this node, if clients use a different one
     #[arg(long, value_name = "HOST")]
     pub peer_host: Option<String>,
-    /// UDP port of the QUIC listener
+    /// UDP port for traffic between the nodes (QUIC)
     #[arg(long, value_name = "PORT")]
     pub peer_port: Option<u16>,
-    /// TCP port of the gRPC listener
+    /// TCP port for clients (gRPC)
     #[arg(long, value_name = "PORT")]
     pub client_port: Option<u16>,
-    /// TCP port of the admin listener, on loopback
+    /// TCP port for health checks and metrics; it listens on loopback only
     #[arg(long, value_name = "PORT")]
     pub admin_port: Option<u16>,
     /// The new node's data directory
@@ -203,25 +206,26 @@ impl HostPlace {
 
 /// Arguments of `join`.
 #[derive(Debug, Args)]
-#[command(after_help = "An admin creates the token with: unibusctl node join-token create. It is valid for one host, \
-                  while that command runs. Keys are made here and never leave this host.
+#[command(after_help = "An admin creates the token with `unibusctl node join-token create`. The token is valid for \
+                  one host, and only while that command is running. The node's private keys are generated on this \
+                  host and never leave it.
 
 Examples:
   unibus-node join n4.token
   unibusctl node join-token create | ssh n4 unibus-node join - --no-run
-  unibus-node join n4.token --dir n4 --data-dir data   not as root")]
+  unibus-node join n4.token --dir n4 --data-dir data   without root")]
 pub struct Join {
-    /// The token's file, - for standard input
+    /// File that contains the join token, or - to read it from standard input
     #[arg(id = "file", value_name = "FILE")]
     pub token: PathBuf,
-    /// DNS name or IP address at which the other nodes reach this host; behind NAT, its public address [default: the
-    /// address from which it reaches them]
+    /// DNS name or IP address at which the other nodes reach this host. Behind NAT, give the public address [default:
+    /// the local address that this host uses to connect to the nodes]
     #[arg(long)]
     pub host: Option<String>,
-    /// Folder for its configuration, keys and certificates
+    /// Folder for the new node's configuration, keys and certificates
     #[arg(long, default_value = "/etc/unibus")]
     pub dir: PathBuf,
-    /// Only create the folder; its README.txt has the steps to run the node with systemd
+    /// Create the folder but do not run the node. The README.txt in the folder explains how to run it with systemd
     #[arg(long)]
     pub no_run: bool,
     #[allow(missing_docs)]
@@ -242,7 +246,7 @@ pub struct Admit {
     /// The node that the new one replaces
     #[arg(long, value_name = "NAME")]
     pub replaces: Option<String>,
-    /// Certify the keys of an existing node
+    /// Issue new certificates for the existing node with this name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "replaces"])]
     pub renew: Option<String>,
 }
@@ -250,23 +254,21 @@ pub struct Admit {
 /// Arguments of `check-config`.
 #[derive(Debug, Args)]
 pub struct CheckConfig {
-    /// The node's configuration
+    /// The node's configuration file (node.toml)
     pub config: PathBuf,
 }
 
 /// Arguments of `probe`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Exit code 1 if the node does not answer, or is not ready. Works with and without TLS on the port.
+#[command(after_help = "Exits with 1 if the node does not answer or is not ready. The admin port may use TLS or not.
 
 Example:
-  sudo unibus-node probe readyz --config /etc/unibus/node.toml"
-)]
+  sudo unibus-node probe readyz --config /etc/unibus/node.toml")]
 pub struct Probe {
     /// The endpoint to query
     #[arg(value_enum)]
     pub what: Question,
-    /// The configuration of the node on this host
+    /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
 }
@@ -274,11 +276,11 @@ pub struct Probe {
 /// The pages of the admin port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Question {
-    /// Whether the process answers
+    /// Whether the node process is running and responds
     Livez,
-    /// Whether the node is ready, or else what it waits for
+    /// Whether the node is ready and, if not, what it is waiting for
     Readyz,
-    /// Its metrics, as Prometheus gets them
+    /// The node's metrics in Prometheus format
     Metrics,
 }
 
@@ -295,42 +297,46 @@ impl Question {
 
 /// Arguments of `check-host`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code 1 if something is not good enough. Nothing is left behind. A link may have a \
-                  round trip of up to 300 ms, and lose up to 1 % of its packets in each direction.
+#[command(after_help = "Exits with 1 if a check fails. The checks leave no files behind. A link between hosts may \
+                  have a round trip of up to 300 ms, and may lose up to 1 % of its packets in each direction.
 
 Examples:
   unibus-node check-host --listen                     on one host, until Ctrl-C
   unibus-node check-host --peer 10.0.0.1:7401         on the others")]
 pub struct CheckHost {
-    /// The future data directory, whose disk is tested for fsync latency; it need not exist yet
+    /// Directory in which the node will store its data. Its disk is tested for fsync latency; the directory need not
+    /// exist yet
     #[arg(long, value_name = "DIR", default_value = "/var/lib/unibus")]
     pub data_dir: PathBuf,
-    /// Another host, which runs `check-host --listen`; repeat it for more
+    /// Test the UDP link to this host, which must be running `check-host --listen`. Repeat the option to test several
+    /// hosts
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Vec<String>,
-    /// Answer other hosts instead, on this UDP address [default: all addresses, port 7401]
+    /// Instead of checking this machine, answer the link tests of other hosts on this UDP address [default: all
+    /// addresses, port 7401]
     #[arg(long, value_name = "ADDR:PORT", num_args = 0..=1, default_missing_value = "[::]:7401", conflicts_with = "peer")]
     pub listen: Option<SocketAddr>,
-    /// Print one JSON object
+    /// Print the results as one JSON object
     #[arg(long)]
     pub json: bool,
 }
 
 /// Arguments of `recover`.
 #[derive(Debug, Args)]
-#[command(after_help = "For emergencies: a majority of the hosts is lost, such as two of three, with their disks. \
-                  Entries that only they had are lost too. The node on this host must be stopped. Without \
-                  --others-are-lost nothing is changed. Run it as the node's user, who must own the files that it writes.
+#[command(after_help = "Use this command only when a majority of the hosts, such as two of three, is lost together \
+                  with their disks. Messages that only those hosts had are lost too. Stop the node on this host \
+                  first, and run the command as the node's user, who must own the files that it writes. Without \
+                  --others-are-lost, the command only reports and changes nothing.
 
 Examples:
   sudo -u unibus unibus-node recover --config /etc/unibus/node.toml
   sudo -u unibus unibus-node recover --config /etc/unibus/node.toml \\
     --others-are-lost")]
 pub struct Recover {
-    /// The configuration of the node on this host
+    /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
-    /// Confirm that the other nodes never come back, and remove them for good
+    /// Confirm that the other nodes will never come back, and remove them from the cluster permanently
     #[arg(long)]
     pub others_are_lost: bool,
 }
@@ -338,8 +344,8 @@ pub struct Recover {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "For a cluster whose hosts are gone. Each new folder has a copy of the backup's state. What came \
-                  after the backup is lost.
+    after_help = "Use this command when all hosts of a cluster are lost. Each new host's folder gets a copy of the \
+                  backup's data. Everything that happened after the backup is lost.
 
 Examples:
   unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
@@ -347,18 +353,19 @@ Examples:
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
 pub struct Restore {
-    /// The folder that `unibusctl backup create` wrote; `-` reads what it wrote to a pipe
+    /// Folder written by `unibusctl backup create`, or `-` to read the output of `unibusctl backup create -` from
+    /// standard input
     pub backup: PathBuf,
-    /// The list of the new hosts, as for `plan`
+    /// File that lists the new hosts, in the same format as for `plan` (cluster.toml)
     #[arg(long, value_name = "FILE", required_unless_present = "dry_run")]
     pub hosts: Option<PathBuf>,
-    /// The folder of the new plan, which must not exist
+    /// Folder to write the new plan to; it must not exist yet
     #[arg(long, default_value = "plan")]
     pub out: PathBuf,
-    /// The `ca` folder of the lost cluster's plan; without it users need another client-ca.crt
+    /// The `ca` folder from the lost cluster's plan. Without it, every user needs a new client-ca.crt
     #[arg(long, value_name = "DIR")]
     pub ca: Option<PathBuf>,
-    /// The backup, as `unibusctl backup list` names it [default: the newest]
+    /// Name of the backup to restore, as shown by `unibusctl backup list` [default: the newest]
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
     /// Show the backup's time and contents, and write nothing
@@ -369,19 +376,20 @@ pub struct Restore {
 /// Arguments of `run`. Options that are not given come from the environment (`UNIBUS_NODE_*`) or the file.
 #[derive(Debug, Default, Args)]
 pub struct Run {
-    /// The node's configuration
+    /// The node's configuration file (node.toml)
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
-    /// Data directory
+    /// Directory in which the node stores its data
     #[arg(long)]
     pub data_dir: Option<String>,
-    /// QUIC listener for the other nodes, address:port
+    /// Address and port to listen on for the other nodes (QUIC)
     #[arg(long)]
     pub listen_peer: Option<String>,
-    /// gRPC listener for clients, address:port
+    /// Address and port to listen on for clients (gRPC)
     #[arg(long)]
     pub listen_client: Option<String>,
-    /// HTTP listener for health and metrics, address:port on loopback
+    /// Address and port to listen on for health checks and metrics (HTTP); loopback only, unless authentication is
+    /// configured
     #[arg(long)]
     pub listen_admin: Option<String>,
     /// Log filter, e.g. "info" or "unibus_broker=debug"
