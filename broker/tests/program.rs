@@ -416,7 +416,7 @@ fn errors_name_what_and_the_remedy() {
     let check = program(&home).env("UNIBUS_NODE_LOG", foreign).arg("check-config").arg(&config).output().expect("run");
     assert!(failure(&check).contains("UNIBUS_NODE_LOG: found bytes that are not UTF-8"), "{check:?}");
     let check = program(&home).env("UNIBUS_NODE_LOG", "inof").arg("check-config").arg(&config).output().expect("run");
-    assert!(failure(&check).contains("found \"inof\", which is no level"), "{check:?}");
+    assert!(failure(&check).contains("found \"inof\", which is not a log level"), "{check:?}");
 
     fs::remove_file(out.join("n1/sign.key")).expect("removed");
     let check = program(&home).arg("check-config").arg(&config).output().expect("run");

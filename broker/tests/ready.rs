@@ -133,7 +133,7 @@ async fn a_node_that_listens_elsewhere_is_heard_and_never_ready() {
     loop {
         let why = loopback::ready(&cluster.admin(3)).await.expect_err("no entry reaches it");
         let told = admin_add::status(&socket).await.expect("n1 answers").problems.join("\n");
-        let names_it = |text: &str| text.contains("no entries get here") && text.contains(&format!(":{known};"));
+        let names_it = |text: &str| text.contains("no entries have arrived") && text.contains(&format!(":{known};"));
         if names_it(&why) && names_it(&told) && told.contains("n3 is not ready") {
             break;
         }

@@ -74,7 +74,7 @@ fn folders_reach_their_hosts_once_and_replace_no_other_node() {
     };
     restored("data");
     let (is_done, said) = plan(dir, &["--send", "--yes"]);
-    assert!(!is_done && said.contains("plan/n3/data has data of this node; copy the folder yourself"), "{said}");
+    assert!(!is_done && said.contains("plan/n3/data contains this node's data; copy the folder yourself"), "{said}");
     assert!(!installed("10.0.0.3").exists(), "it would start without its data");
     fs::remove_dir_all(dir.join("plan/n3/data")).expect("removed");
     restored("restored");
@@ -88,9 +88,9 @@ fn folders_reach_their_hosts_once_and_replace_no_other_node() {
     edit("10.0.0.1", "node_id", "log = \"debug\"\nnode_id");
     let other = edit("10.0.0.2", "node_id = 2", "node_id = 7");
     let (is_done, said) = plan(dir, &["--send", "--yes"]);
-    assert!(!is_done && said.contains("n1  10.0.0.1  has its folder\n"), "{said}");
+    assert!(!is_done && said.contains("n1  10.0.0.1  already has its folder\n"), "{said}");
     assert!(said.contains("n2 did not get") && said.contains("it is node 7 of"), "{said}");
-    assert!(said.contains("move its data to its place"), "{said}");
+    assert!(said.contains("move the restored data into place"), "{said}");
     assert!(installed("10.0.0.3").join("node.toml").exists(), "{said}");
     assert_eq!(fs::read(installed("10.0.0.3").join("restored/identity")).expect("copied"), b"n3");
     assert_eq!(fs::read_to_string(installed("10.0.0.2").join("node.toml")).expect("there"), other);

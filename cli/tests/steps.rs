@@ -37,7 +37,7 @@ fn dev_resumes_whatever_became_of_its_admin() {
     dev.ok("mkdir new && unibusctl identity new admin --out new");
     dev.ok("unibusctl --profile carol user rekey admin --key new/admin.pub --yes");
     let dev = Dev::start_in(dev.stop(), "dev");
-    assert!(dev.said().contains("is of a key that was replaced"), "{}", dev.said());
+    assert!(dev.said().contains("holds a user key that has since been replaced"), "{}", dev.said());
     let node = dev.ok("sed -n 's/^client = \"\\(.*\\)\"/\\1/p' dev/n1/node.toml | head -n1");
     dev.ok(&format!("unibusctl profile add dev --identity new/admin.identity --ca dev/n1/client-ca.crt --node {node}"));
     dev.ok("unibusctl status");

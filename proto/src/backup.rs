@@ -69,10 +69,11 @@ pub enum BackupError {
         found: u32,
     },
     /// Another process writes to the folder.
-    #[error("{0}: another backup is being written there; wait for its end, or name another folder")]
+    #[error("{0}: another backup is being written there; wait for it to finish, or choose another folder")]
     InUse(PathBuf),
     /// There is no such backup.
-    #[error("{dir}: found no backup{}, expected one; there are: {there}", if name.is_empty() { "" } else { " of that name" })]
+    #[error("{dir}: found no backup{}; the backups there are: {there}",
+        if name.is_empty() { "" } else { " of that name" })]
     None {
         /// The folder.
         dir: PathBuf,
@@ -225,7 +226,7 @@ impl BackupDir {
     pub fn verify(&self, sum: FileSum) -> Result<(), BackupError> {
         let path = self.path(sum);
         let damaged = |found: String| {
-            let expected = format!("{} bytes with the hash that is its name", sum.length);
+            let expected = format!("{} bytes whose hash matches the file's name", sum.length);
             BackupError::Damaged { path: path.clone(), found, expected }
         };
         let mut file = match File::open(&path) {
@@ -362,7 +363,7 @@ fn encode(record: &BackupRecord) -> Vec<u8> {
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<BackupRecord, BackupError> {
     let damaged = |found: String| {
-        let expected = "the record of a backup, with its own hash at the end".into();
+        let expected = "a backup record that ends with its own hash".into();
         BackupError::Damaged { path: path.into(), found, expected }
     };
     let body = bytes.len().checked_sub(HASH_BYTES).filter(|body| *body >= PREFIX_BYTES);

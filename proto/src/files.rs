@@ -51,13 +51,13 @@ pub enum FileError {
         path: PathBuf,
     },
     /// It is sealed, and no passphrase was given.
-    #[error("{path}: it is sealed, and its passphrase is needed")]
+    #[error("{path}: the file is sealed (encrypted), and its passphrase is needed")]
     Sealed {
         /// The file.
         path: PathBuf,
     },
     /// The passphrase is wrong, or the file was changed.
-    #[error("{path}: this passphrase does not open it")]
+    #[error("{path}: this passphrase does not open the file")]
     Passphrase {
         /// The file.
         path: PathBuf,

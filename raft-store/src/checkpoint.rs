@@ -207,8 +207,8 @@ impl<E: Env> Home<E> {
             return Ok(());
         }
         let found = format!(
-            "{free} bytes are free, a checkpoint needs {need}: free space or enlarge the disk; it is tried again by \
-             itself, and meanwhile the group applies only what fits into memory"
+            "{free} bytes are free, but a checkpoint needs {need}: free space or enlarge the disk. The checkpoint is \
+             retried automatically, and until then the group applies only the entries that fit into memory"
         );
         Err(io_at("write a checkpoint in", &self.dir)(io::Error::new(io::ErrorKind::StorageFull, found)))
     }
@@ -259,7 +259,10 @@ impl<E: Env> Home<E> {
             None => RowSum::default(),
         };
         if sum.hash != marker.sum.hash {
-            return Err(self.failed(format!("rows to rebuild them come to {}, expected {}", sum.hash, marker.sum.hash)));
+            return Err(self.failed(format!(
+                "the rows for rebuilding the tables have the hash {}, expected {}",
+                sum.hash, marker.sum.hash
+            )));
         }
         let marker = Marker { sum, ..marker };
         self.put(&tree, std::iter::empty(), &marker).await.map_err(|why| self.failed(why))?;
@@ -277,7 +280,7 @@ impl<E: Env> Home<E> {
     async fn wait_if_full(&self, error: StoreError) -> Result<(), StoreError> {
         match &error {
             StoreError::Io { source, .. } if is_full(source) => {
-                tracing::warn!(group = %self.owner.group, %error, "tables wait for space");
+                tracing::warn!(group = %self.owner.group, %error, "the tables are waiting for disk space");
                 sleep::<E>(SPACE_RETRY).await;
                 Ok(())
             }
@@ -312,7 +315,11 @@ impl<E: Env> Home<E> {
             sleep::<E>(Duration::ZERO).await;
         }
         let expected = marker.sum;
-        if sum == expected { Ok(()) } else { Err(format!("its rows come to {sum:?}, its marker says {expected:?}")) }
+        if sum == expected {
+            Ok(())
+        } else {
+            Err(format!("its rows add up to {sum:?}, but its marker records {expected:?}"))
+        }
     }
 
     /// Opens a tree. The inner error means that it must be discarded, the outer one that it hangs.

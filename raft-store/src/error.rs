@@ -11,8 +11,9 @@ use crate::identity::IdentityError;
 use crate::wal::WalError;
 
 /// Remedy for a damaged file that this node cannot rebuild alone.
-pub const REPLACE_NODE: &str = "keep the directory for analysis and put a new node in this one's place, the others \
-     go on while they are a majority: `unibus-node plan --add`, then `unibusctl node replace`";
+pub const REPLACE_NODE: &str = "keep the directory for analysis, and replace this node with `unibus-node plan --add`, \
+                                then `unibusctl node replace`; the other nodes keep working as long as they are a \
+                                majority";
 
 /// The reason why a store cannot be opened or cannot continue.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +49,7 @@ pub enum StoreError {
     #[error("store configuration: {0}")]
     Config(String),
     /// A fault that would stop a running node occurred while it started.
-    #[error("while the node started: {0}")]
+    #[error("during startup: {0}")]
     Fault(String),
     /// Raft refused to start, or stopped.
     #[error("group {group}: {why}")]
@@ -64,7 +65,9 @@ pub enum StoreError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Barred {
     /// Another node knows of writes to this node's log that are missing here.
-    #[error("older copy: this node's log has {found} frames, and node {by} knows of {known}; {OLDER_COPY}")]
+    #[error(
+        "older copy: this node's log has {found} frames, but node {by} knows that it once had {known}; {OLDER_COPY}"
+    )]
     OlderCopy {
         /// The node that knows of them.
         by: NodeId,
@@ -75,8 +78,8 @@ pub enum Barred {
     },
     /// A leader has confirmations from this node for entries that are missing here.
     #[error(
-        "older copy: this node's log of group {group} ends at entry {found}, and it had confirmed {known} to node {by}; \
-         {OLDER_COPY}"
+        "older copy: this node's log of group {group} ends at entry {found}, but it had confirmed entry {known} to \
+         node {by}; {OLDER_COPY}"
     )]
     Forgotten {
         /// The leader.
@@ -90,9 +93,9 @@ pub enum Barred {
     },
     /// The other nodes went on without entries that this node has committed.
     #[error(
-        "conflict: node {with} has committed other entries than this node in {}. Nothing was changed here, and this node \
-         takes no part. One of the two must be given up: choose as described in docs/operating/failures.md, \"Two histories\"; copy this \
-         directory before",
+        "conflict: node {with} has committed other entries than this node in {}. Nothing was changed here, and this \
+         node stays out of the cluster. One of the two histories must be given up. Copy this data directory first, \
+         then choose as described in docs/operating/failures.md, \"Two histories\"",
         Stretches(groups)
     )]
     Conflict {
@@ -104,9 +107,10 @@ pub enum Barred {
 }
 
 /// Remedy for a node that was reset to an older copy of its directory.
-const OLDER_COPY: &str = "it has forgotten what it confirmed and whom it voted for, and takes no part. Start it with its newest \
-     directory; where that is lost, put a new node in its place, the others go on while they are a majority: \
-     `unibus-node plan --add`, then `unibusctl node replace`";
+const OLDER_COPY: &str = "this node has forgotten which entries it confirmed and whom it voted for, so it stays out \
+                          of the cluster. Start it with its newest directory. If that directory is lost, replace the \
+                          node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep \
+                          working as long as they are a majority";
 
 struct Stretches<'a>(&'a BTreeMap<GroupId, (u64, u64)>);
 

@@ -95,7 +95,9 @@ impl<E: Env> ExportedFile<E> {
         }
         match self.hasher.sum() == self.expected {
             true => Ok(None),
-            false => Err(Damage::new(&self.path, 0, "bytes with another hash", "the hash in the manifest").into()),
+            false => {
+                Err(Damage::new(&self.path, 0, "content with a different hash", "the hash in the manifest").into())
+            }
         }
     }
 }

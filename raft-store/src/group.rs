@@ -64,7 +64,7 @@ pub enum ProposeError {
 
 /// An index was not applied in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("index {wanted} is not applied in time: this node is at {applied}")]
+#[error("index {wanted} was not applied in time: this node has only reached {applied}")]
 pub struct NotApplied {
     /// The index that was waited for.
     pub wanted: u64,

@@ -94,10 +94,10 @@ pub enum IdentityError {
     },
     /// It was partly wiped, or its disk was lost.
     #[error(
-        "data directory {path}: it has an identity (node {node}) but no write-ahead log, expected both; \
-         the disk was wiped or lost, and under its old id the node could undo what the cluster acknowledged: \
-         put a new node in its place: `unibus-node plan --add`, then `unibusctl node replace`; the others go on \
-         while they are a majority"
+        "data directory {path}: it has an identity (node {node}) but no write-ahead log, expected both; the disk was \
+         wiped or lost. Under its old id, the node could make the cluster lose acknowledged data, so replace it with \
+         `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep working as long as they are a \
+         majority"
     )]
     WithoutWal {
         /// The directory.
@@ -107,9 +107,9 @@ pub enum IdentityError {
     },
     /// It was partly copied.
     #[error(
-        "data directory {path}: it has a write-ahead log but no identity, expected both; \
-         restore the file `identity`, or put a new node in its place: `unibus-node plan --add`, then \
-         `unibusctl node replace`; the others go on while they are a majority"
+        "data directory {path}: it has a write-ahead log but no identity, expected both; restore the file `identity`, \
+         or replace the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep \
+         working as long as they are a majority"
     )]
     WithoutIdentity {
         /// The directory.
@@ -117,8 +117,8 @@ pub enum IdentityError {
     },
     /// It was written with another value of a setting that determines where replicas' data is placed or cut.
     #[error(
-        "data directory {path}: it was written with {} = {}, the node is started with {}; all nodes have the same for \
-         ever, or their replicas differ: set it back in node.toml",
+        "data directory {path}: it was written with {} = {}, but the node was started with {}; this setting must be \
+         the same on all nodes and can never change, so set it back in node.toml",
         setting.key, setting.one, setting.other
     )]
     OtherSetting {
@@ -129,8 +129,8 @@ pub enum IdentityError {
     },
     /// The contents of one of its files are wrong.
     #[error(
-        "{file}: found {found}, expected {expected}; put a new node in its place: `unibus-node plan --add`, then \
-         `unibusctl node replace`; the others go on while they are a majority"
+        "{file}: found {found}, expected {expected}; replace the node with `unibus-node plan --add`, then `unibusctl \
+         node replace`; the other nodes keep working as long as they are a majority"
     )]
     Damaged {
         /// The file.
@@ -327,7 +327,7 @@ async fn read_fields<E: Env>(env: &E, file: &Path, what: &'static str) -> Result
         Ok(fields) => Ok(Some(fields)),
         Err(error) => {
             let fields = Fields::correct(file, what, &bytes).ok_or(error)?;
-            tracing::warn!(file = %file.display(), "corrected one wrong bit");
+            tracing::warn!(file = %file.display(), "corrected one flipped bit");
             if let (Some(dir), Some(name)) = (file.parent(), file.file_name()) {
                 // If this fails, the next start corrects the file again.
                 write(env, dir, &name.to_string_lossy(), fields.clone()).await.ok();

@@ -31,7 +31,11 @@ impl<E: Env> Group<E> {
     pub async fn take_over(&self, from: NodeId) -> Result<(), String> {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         if metrics.current_leader != Some(from) {
-            return Err(format!("take over {}: node {:?} leads it, not {from}", self.id(), metrics.current_leader));
+            return Err(format!(
+                "take over {}: the leader is node {:?}, not node {from}",
+                self.id(),
+                metrics.current_leader
+            ));
         }
         let request = TransferLeaderRequest::new(metrics.vote, self.0.node, None);
         let taken = self.0.raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
@@ -71,10 +75,10 @@ impl<E: Env> Group<E> {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let refused = |why: String| Err(format!("hand over {} to node {to}: {why}", self.id()));
         if metrics.state != ServerState::Leader || metrics.current_leader != Some(self.0.node) {
-            return refused("this node does not lead it".into());
+            return refused("this node does not lead the group".into());
         }
         if to == self.0.node || !metrics.membership_config.voter_ids().any(|voter| voter == to) {
-            return refused("it is not another voter".into());
+            return refused("the target is not another voter of the group".into());
         }
         if metrics.membership_config != metrics.committed_membership_config {
             return refused("a membership change is under way".into());
@@ -83,7 +87,10 @@ impl<E: Env> Group<E> {
         let transport = &self.0.peers.transport;
         let in_flight = extra_depth(transport.round_trip(to)) as u64;
         if matched.unwrap_or(0) + in_flight + TRANSFER_LAG_MAX < metrics.last_log_index.unwrap_or(0) {
-            return refused(format!("its log is at {matched:?}, the end is {:?}", metrics.last_log_index));
+            return refused(format!(
+                "the target's log has only reached {matched:?}, but the leader's ends at {:?}",
+                metrics.last_log_index
+            ));
         }
         // The voter waits only for an election timeout for the rest of the log. After that, the group has no leader.
         let time = transport.round_trip(to) + transport.timing.election_min / 2;
@@ -95,7 +102,7 @@ impl<E: Env> Group<E> {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| *heard.get(&to)?);
         match heard.map(|heard| heard.elapsed()) {
             Some(age) if age <= 2 * transport.timing.heartbeat + transport.allowance(to) => Ok(()),
-            age => refused(format!("it was heard {age:?} ago, expected within two heartbeats")),
+            age => refused(format!("the target was heard {age:?} ago, expected an answer within two heartbeats")),
         }
     }
 }

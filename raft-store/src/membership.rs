@@ -61,7 +61,7 @@ pub enum MembershipError {
         leader: Option<NodeId>,
     },
     /// The membership has changed since, or is changing. This step changed nothing.
-    #[error("the membership is no longer the one that the step was decided on: {0}")]
+    #[error("the membership has changed since this step was planned: {0}")]
     Changed(String),
     /// The answer was lost. The membership may or may not have changed.
     #[error("the outcome is unknown: {0}")]

@@ -145,7 +145,8 @@ impl<E: Env> Replica<E> {
         let checkpoints = checkpoints.leaving_free(config.checkpoint_log_bytes);
         let is_disowned = checkpoints.is_disowned().await?;
         if is_disowned {
-            tracing::warn!(group = %owner.group, "most nodes had another state: this one is rebuilt, from the log or from theirs");
+            tracing::warn!(group = %owner.group, "this node's state differed from the majority's, and is being rebuilt \
+                from the log or from their state");
             Snapshots::discard_all(env, dir).await?;
         }
         let mut current = checkpoints.hold().await;
@@ -235,9 +236,9 @@ impl<E: Env> Replica<E> {
             Event::SegmentSealed { segment, length, hash } => match self.segments.sealed(*segment) {
                 Some(own) if (own.length, own.hash) == (*length, *hash) => Ok(()),
                 own => Err(format!(
-                    "segment {segment} is sealed by the log with {length} bytes, here it is {own:?}: this replica \
-                     differs from the one that proposed it; compare the nodes with `unibusctl verify`: one that \
-                     differs from the majority is to be replaced, with `unibusctl node replace`"
+                    "the log records segment {segment} as sealed with {length} bytes, but this node has {own:?}, so \
+                     this replica differs from the one that proposed the entry; compare the nodes with `unibusctl \
+                     verify`, and replace any node that differs from the majority with `unibusctl node replace`"
                 )),
             },
             Event::SegmentDropped { segment } => {

@@ -387,7 +387,7 @@ async fn verify_rows<E: Env>(env: &E, owner: FileOwner, data: &SnapshotData) -> 
     if sum == data.manifest.state_hash {
         return Ok(());
     }
-    Err(Damage::new(&data.path, 0, "rows that do not add up to the state hash", "those that were written").into())
+    Err(Damage::new(&data.path, 0, "rows that do not add up to the state hash", "the rows that were written").into())
 }
 
 #[cfg(test)]

@@ -218,7 +218,7 @@ impl<E: Env> Space<E> {
     }
 }
 
-const REMEDY: &str = "free space there or enlarge the disk, then the node goes on by itself";
+const REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
 /// Part of a mark that must be free on top before the level improves again, so that a node at the mark does
 /// not switch back and forth.
 const MARGIN: u64 = 8;

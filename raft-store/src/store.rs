@@ -168,7 +168,7 @@ impl<E: Env> Store<E> {
             Purpose::Control(group) => (StreamKind::Heartbeat, group.group),
             Purpose::Snapshot(group) => (StreamKind::Snapshot, group.group),
             Purpose::Repair(_) => {
-                tracing::warn!(%peer, "a node fetches what is damaged on its disk");
+                tracing::warn!(%peer, "a node is fetching intact copies of its damaged data");
                 return drop(self.0.repair.serve(duplex).await);
             }
             Purpose::Heartbeats(_) => return self.serve_heartbeats(peer, duplex).await,
@@ -260,7 +260,7 @@ impl<E: Env> Store<E> {
         self.0.groups.values().for_each(|group| group.0.replica.segments.give_up_waiting());
         for group in self.0.groups.values() {
             if let Err(error) = group.0.raft.shutdown().await {
-                tracing::warn!(group = %group.id(), %error, "raft did not stop in order");
+                tracing::warn!(group = %group.id(), %error, "Raft did not shut down cleanly");
             }
         }
         self.0.wal.shutdown().await;
@@ -370,8 +370,8 @@ impl<E: Env> Opening<E> {
         let own = self.identity.directory;
         match group.members().find(|(node, _)| *node == self.identity.node) {
             Some((node, member)) if member != own => Err(StoreError::Config(format!(
-                "{}: the membership of {} knows directory {member} for node {node}, this is {own}; \
-                 point the node at its own directory",
+                "{}: the membership of {} records the directory id {member} for node {node}, but this directory has \
+                 the id {own}; point the node at its own directory",
                 self.config.dir.display(),
                 group.id()
             ))),
@@ -473,8 +473,8 @@ async fn watch_disk<E: Env>(wal: Wal<E>, patience: Duration, faults: Faults, mut
         let waits = wal.stats().in_flight.unwrap_or_default();
         if waits >= patience {
             return faults.report(format!(
-                "write-ahead log: a write has taken {waits:?} so far, expected less than {patience:?}: the disk hangs; \
-                 this node stops so that others serve, check the disk before it is started again"
+                "write-ahead log: a write has taken {waits:?} so far, expected less than {patience:?}: the disk \
+                 hangs. This node stops so that the other nodes take over; check the disk before you start it again"
             ));
         }
     }
@@ -496,7 +496,7 @@ async fn build_snapshots<E: Env>(group: Group<E>, mut stop: WatchReceiverOf<E, b
             },
         }
         while let Err(error) = group.snapshot().await {
-            tracing::warn!(group = %group.id(), %error, "snapshot is not built, it is tried again");
+            tracing::warn!(group = %group.id(), %error, "could not build a snapshot; it will be tried again");
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,

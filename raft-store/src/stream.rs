@@ -141,7 +141,10 @@ impl<E: Env> EagerRx<E> {
         let accept: peer::StreamAccept = decode(self.rx.recv().await?)?;
         let found = DirectoryId::from_bytes(&accept.directory_id).map_err(malformed)?;
         if let Some(expected) = expected.filter(|expected| *expected != found) {
-            let why = format!("directory: node {peer} has directory {found}, expected {expected}");
+            let why = format!(
+                "directory: node {peer} has directory {found}, expected {expected}; the node runs with \
+                               a different data directory than the cluster has recorded"
+            );
             return Err(StreamError::Rejected { peer, why });
         }
         if !accept.refused.is_empty() {
@@ -182,7 +185,7 @@ pub async fn accept_stream<E: Env>(
         }
         checked.map_err(|why| StreamError::Rejected { peer, why })
     };
-    let silent = || NetError::Closed(format!("node {peer} opened a stream and said nothing"));
+    let silent = || NetError::Closed(format!("node {peer} opened a stream but sent nothing"));
     let (directory, purpose) = timeout::<E, _>(HANDSHAKE, handshake).await.ok_or_else(silent)??;
     Ok(Accepted { directory, purpose, duplex: (tx, rx) })
 }
@@ -190,28 +193,34 @@ pub async fn accept_stream<E: Env>(
 fn check_open(own: &Identity, peer: NodeId, open: peer::StreamOpen) -> Result<(DirectoryId, Purpose), String> {
     let cluster = ClusterId::from_bytes(&open.cluster_id).map_err(|e| format!("cluster: {e}"))?;
     if open.version != PEER_VERSION {
-        return Err(format!("version: peer protocol {}, this node speaks {PEER_VERSION}", open.version));
+        return Err(format!("version: the peer uses protocol {}, but this node speaks {PEER_VERSION}", open.version));
     }
     if cluster != own.cluster {
         return Err(format!("cluster: this node belongs to {}, not to {cluster}", own.cluster));
     }
     if open.node_id != peer.0 || peer == own.node {
-        return Err(format!("node: the certificate says node {peer}, the stream node {}", open.node_id));
+        return Err(format!(
+            "node: the certificate says node {peer}, but the stream claims to come from node {}",
+            open.node_id
+        ));
     }
     // An earlier version does not send it.
     let theirs = open.agreed.map(Agreed::from);
     if let Some(Differing { key, one, other }) = own.agreed.zip(theirs).and_then(|(own, theirs)| own.differs(theirs)) {
         return Err(format!(
-            "{SETTINGS}{key} is {other} on node {peer}, {one} on node {}; all nodes have the same for ever, or their \
-             replicas differ: correct it in node.toml of the node that is wrong",
+            "{SETTINGS}{key} is {other} on node {peer}, {one} on node {}; this setting must be the same on all nodes \
+             and can never change, so correct it in the node.toml of the misconfigured node",
             own.node
         ));
     }
     if !open.expected_directory_id.is_empty() && open.expected_directory_id != own.directory.to_bytes() {
-        return Err(format!("directory: this node has directory {}, the stream is meant for another", own.directory));
+        return Err(format!(
+            "directory: this node has directory {}, but the stream is meant for a different data directory",
+            own.directory
+        ));
     }
     let directory = DirectoryId::from_bytes(&open.directory_id).map_err(|e| format!("directory: {e}"))?;
-    Ok((directory, open.purpose.ok_or("purpose: the stream does not say what for")?))
+    Ok((directory, open.purpose.ok_or("purpose: the stream does not state its purpose")?))
 }
 
 /// Decodes a frame; it is an error if there is none.

@@ -125,15 +125,16 @@ impl Connection {
             return Ok(());
         }
         if users.len() >= USERS_MAX {
-            let message = format!("{USERS_MAX} users share this connection, its limit; open another one");
+            let message =
+                format!("this connection has reached its limit of {USERS_MAX} users; open another connection");
             return Err(Failure::new(ErrorCode::QuotaExceeded, message));
         }
         let mut state = self.0.table.state();
         let count = state.by_user.entry(user.clone()).or_default();
         if *count >= CONNECTIONS_PER_USER_MAX {
             let message = format!(
-                "user {user} has {CONNECTIONS_PER_USER_MAX} connections to this node, the most a user may have; \
-                 use another node, or close some: one connection carries many requests and subscriptions"
+                "user {user} has {CONNECTIONS_PER_USER_MAX} connections to this node, which is the limit per user; \
+                 use another node, or close some connections: one connection carries many requests and subscriptions"
             );
             return Err(Failure::new(ErrorCode::Draining, message));
         }
@@ -150,8 +151,8 @@ impl Connection {
     pub fn begin_stream(&self) -> Outcome<OwnedSemaphorePermit> {
         self.0.long_streams.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
-                "{LONG_STREAMS_PER_CONNECTION_MAX} subscriptions and publish streams are open on this connection, its \
-                 limit; open another connection, or close some"
+                "{LONG_STREAMS_PER_CONNECTION_MAX} subscriptions and publish streams are open on this connection, \
+                 which is its limit; open another connection, or close some"
             );
             Failure::new(ErrorCode::QuotaExceeded, message)
         })
@@ -161,7 +162,8 @@ impl Connection {
     pub fn begin_public(&self) -> Outcome<OwnedSemaphorePermit> {
         self.0.public.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
-                "{PUBLIC_MAX} requests for health and reflection are open on this connection, its limit; close some"
+                "this connection has reached its limit of {PUBLIC_MAX} open health and reflection requests; close \
+                 some of them"
             );
             Failure::new(ErrorCode::QuotaExceeded, message)
         })
@@ -179,7 +181,10 @@ impl Connection {
         if self.0.sign_ins.fetch_add(1, Ordering::AcqRel) < SIGN_INS_MAX {
             return Ok(permit);
         }
-        let message = format!("sign-in: {SIGN_INS_MAX} are under way on this connection, its limit; wait for them");
+        let message = format!(
+            "sign-in: this connection has reached its limit of {SIGN_INS_MAX} concurrent sign-ins; \
+                               wait for them to finish"
+        );
         Err(Failure::new(ErrorCode::Overloaded, message).after(SIGN_IN_HINT))
     }
 }

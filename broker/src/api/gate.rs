@@ -79,7 +79,9 @@ impl Rpc {
             Failure::invalid("grpc-timeout: malformed, expected at most 8 digits and one of H, M, S, m, u, n")
         })?;
         if asked.is_zero() {
-            return Err(Failure::invalid("grpc-timeout: found 0, the deadline has passed; nothing was done"));
+            return Err(Failure::invalid(
+                "grpc-timeout: found 0, so the deadline has already passed; nothing was done",
+            ));
         }
         // Slightly less, so that the answer arrives before the caller gives up.
         Ok(Some((asked - asked / 20).min(patience)))
@@ -266,8 +268,10 @@ async fn time_out<E: Env>(deadline: Duration, activity: &Activity) -> Failure {
         }
     }
     sleep::<E>(remaining).await;
-    let message =
-        format!("not answered within the deadline of {deadline:?}; it may have happened: retry with the same ids");
+    let message = format!(
+        "the request was not answered within the deadline of {deadline:?} and may have taken effect; retry \
+                 with the same ids"
+    );
     Failure::new(ErrorCode::OutcomeUnknown, message)
 }
 

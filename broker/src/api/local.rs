@@ -80,7 +80,7 @@ impl LocalSocket {
 fn check_peer(stream: &UnixStream) -> Result<(), String> {
     let uid = stream.peer_cred().map_err(|error| format!("peer credentials: {error}"))?.uid();
     let own = rustix::process::geteuid().as_raw();
-    if uid == own || uid == 0 { Ok(()) } else { Err(format!("uid {uid}, expected {own} or root")) }
+    if uid == own || uid == 0 { Ok(()) } else { Err(format!("the caller has uid {uid}, expected {own} or root")) }
 }
 
 struct LocalStream(UnixStream);

@@ -85,7 +85,8 @@ struct Api<E: Env> {
 
 /// The caller, which [`gate`] has put into the request's extensions.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
-    let unknown = || Failure::unauthenticated("the request did not pass the gate");
+    let unknown =
+        || Failure::unauthenticated("the request reached its handler without passing the node's request checks");
     request.extensions().get::<Caller>().cloned().ok_or_else(|| to_status(unknown()))
 }
 

@@ -80,8 +80,10 @@ impl Progress {
         };
         if is_overtaken {
             let expected = self.next.max(1);
-            let message =
-                format!("number {number} came before number {expected} on its way into the log; send it again");
+            let message = format!(
+                "message number {number} reached the log before number {expected}, which must come first; \
+                         send it again"
+            );
             *reject = Reject { expected, ..Reject::new(ErrorCode::OutOfOrder, message) };
         }
     }

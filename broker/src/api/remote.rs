@@ -87,6 +87,7 @@ async fn check_token(State(token): State<[u8; 32]>, request: Request, next: Next
     if shown.is_some_and(|shown| sha256(shown.trim().as_bytes()) == token) {
         return next.run(request).await;
     }
-    let text = "send the token of admin.token_file: Authorization: Bearer TOKEN\n";
+    let text =
+        "authentication is required: send the token from admin.token_file in the header Authorization: Bearer TOKEN\n";
     (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
 }

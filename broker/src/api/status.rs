@@ -35,20 +35,20 @@ pub(super) fn explained(status: Status) -> Status {
     match status.code() {
         _ if status.get_details_error_info().is_some() => status,
         Code::OutOfRange if is_too_large && message.contains("decoded") => to_status(Failure::invalid(format!(
-            "request: {}; send less at a time",
+            "request: {}; send smaller requests",
             message.trim_start_matches("Error, ")
         ))),
         Code::OutOfRange if is_too_large => {
-            let message = format!("answer: {}; ask for less at a time", message.trim_start_matches("Error, "));
+            let message = format!("answer: {}; request less data per call", message.trim_start_matches("Error, "));
             to_status(Failure::new(ErrorCode::Internal, message))
         }
         Code::Internal => {
-            to_status(Failure::invalid(format!("request: {message}; send what the .proto files describe")))
+            to_status(Failure::invalid(format!("request: {message}; the request must match the .proto files")))
         }
         // Programs in all languages know this status as that of an unknown method.
         Code::Unimplemented => {
             let what = if message.is_empty() { "the method is not known" } else { message };
-            let message = format!("{what}; call what the .proto files describe, or upgrade the node");
+            let message = format!("{what}; call a method from the .proto files, or upgrade the node");
             let details = to_status(Failure::new(ErrorCode::VersionSkew, "")).get_error_details();
             Status::with_error_details(Code::Unimplemented, message, details)
         }

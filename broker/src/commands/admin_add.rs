@@ -31,8 +31,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs `admin add`.
 pub async fn run(args: &AdminAdd) -> Result<(), String> {
-    let card = PublicCard::load(&args.key)
-        .map_err(|error| format!("--key: {error}; `unibusctl identity new HANDLE` makes HANDLE.pub"))?;
+    let card = PublicCard::load(&args.key).map_err(|error| {
+        format!("--key: {error}; `unibusctl identity new HANDLE` creates the public key file HANDLE.pub")
+    })?;
     let overrides = config::own_overrides().map_err(|error| error.to_string())?;
     let file = config::load(&args.config, &overrides).map_err(|error| error.to_string())?;
     let folder = args.config.parent().unwrap_or(Path::new(""));
@@ -40,8 +41,8 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     let user = answer.user.unwrap_or_default();
     if user.role() != UserRole::Admin || user.status() != UserStatus::Active {
         return Err(format!(
-            "admin add: user {} exists already and is not an active admin; an admin can change that: unibusctl user \
-             role {0} admin, unibusctl user reinstate {0}",
+            "admin add: user {} exists already and is not an active admin; an admin can change that with `unibusctl \
+             user role {0} admin` and `unibusctl user reinstate {0}`",
             card.handle
         ));
     }
@@ -55,8 +56,9 @@ fn next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> String {
     let ca = config.parent().unwrap_or(Path::new("")).join(&file.tls.client_ca);
     let nodes: Vec<String> = file.cluster.node.iter().map(|node| format!("--node {}", node.client)).collect();
     format!(
-        "next, where {0}.identity and a copy of {1} are:\n  \
-         unibusctl profile add {0} --identity {0}.identity --ca {2} {3}\n  unibusctl --profile {0} status",
+        "next, on the machine that has {0}.identity and a copy of {1}, run:\n  \
+         unibusctl profile add {0} --identity {0}.identity --ca {2} {3}\n  \
+         unibusctl --profile {0} status",
         card.handle,
         ca.display(),
         file.tls.client_ca.file_name().unwrap_or_default().display(),
@@ -73,7 +75,9 @@ pub(crate) async fn find(socket: &Path, handle: &Handle) -> Result<Option<User>,
             Ok(answer) => return Ok(answer.into_inner().user),
             Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
             Err(status) if may_pass(&status) && begun.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
-            Err(status) => return Err(format!("look for {handle} through {}: {}", socket.display(), status.message())),
+            Err(status) => {
+                return Err(format!("look up user {handle} through {}: {}", socket.display(), status.message()));
+            }
         }
     }
 }
@@ -134,7 +138,8 @@ fn check_socket(socket: &Path) -> Result<(), String> {
             "run this as the node's user or as root".to_owned()
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
-            "the node does not run here: start it; its log and /readyz of its admin port say what it waits for"
+            "the node does not run here: start it. If it is still starting, its log and /readyz on its admin port say \
+             what it is waiting for"
                 .to_owned()
         }
         Err(error) => error.to_string(),

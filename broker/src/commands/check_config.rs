@@ -35,7 +35,11 @@ pub async fn run(args: &CheckConfig) -> Result<(), String> {
         Err(found) => problems.extend(found),
     }
     if problems.is_empty() {
-        let state = if runs { "runs: it has locked its data directory. It would start again" } else { "would start" };
+        let state = if runs {
+            "is running (it has locked its data directory), and would start again with this configuration"
+        } else {
+            "would start"
+        };
         println!("{}: node {} ({}) {state}", path.display(), file.node_id, file.name);
         return Ok(());
     }
@@ -50,10 +54,12 @@ fn become_user_of(path: &Path, file: &config::NodeFile) {
         return;
     }
     let Ok(program) = std::env::current_exe() else { return };
-    eprintln!("checked as user {}, to whom the node's keys belong", owner.uid());
+    eprintln!("checked as user {}, who owns the node's keys", owner.uid());
     let error =
         process::Command::new(program).args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec();
-    eprintln!("that user cannot run this program ({error}): checked as root, who may do more than the node");
+    eprintln!(
+        "that user cannot run this program ({error}), so the checks ran as root and may miss permission problems"
+    );
 }
 
 /// Returns whether a process has locked the data directory, as the node does while it runs.
@@ -70,8 +76,12 @@ pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
             let found = address.to_socket_addrs().map(|mut addresses| addresses.next());
             match found {
                 Ok(Some(_)) => {}
-                Ok(None) => problems.push(format!("node {} at {address}: the name has no address", node.name)),
-                Err(error) => problems.push(format!("node {} at {address}: {error}; check DNS or hosts", node.name)),
+                Ok(None) => {
+                    problems.push(format!("node {} at {address}: the name does not resolve to an address", node.name))
+                }
+                Err(error) => {
+                    problems.push(format!("node {} at {address}: {error}; check DNS or /etc/hosts", node.name))
+                }
             }
         }
     }
@@ -104,7 +114,8 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
     let Some(found) = Identity::load(&env, dir).await.map_err(|error| error.to_string())? else { return Ok(()) };
     if (found.cluster, found.node) != (plan.cluster, resolved.node) {
         return Err(format!(
-            "data_dir: {} belongs to node {} of cluster {}, expected node {} of cluster {}; name this node's own",
+            "data_dir: {} belongs to node {} of cluster {}, expected node {} of cluster {}; set data_dir to this \
+             node's own directory",
             dir.display(),
             found.node,
             found.cluster,
@@ -116,7 +127,8 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
     let now = Agreed::of(&StoreConfig { groups: plan.groups(), ..resolved.store });
     match written.and_then(|written| written.differs(now)) {
         Some(setting) => Err(format!(
-            "{}: found {}, expected {}, with which {} was written; all nodes have the same for ever",
+            "{}: found {}, expected {}, the value with which {} was written; this setting must be the same on all \
+             nodes and can never change",
             setting.key,
             setting.other,
             setting.one,

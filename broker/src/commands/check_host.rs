@@ -38,10 +38,10 @@ const FILES: u64 = 65_536;
 
 /// File systems that lose their files, or do not fsync as a disk does, by the number that statfs(2) has for them.
 const UNFIT: [(u64, &str); 4] = [
-    (0x0102_1994, "tmpfs, which is memory: a reboot loses all data"),
+    (0x0102_1994, "tmpfs, which is kept in memory: a reboot loses all data"),
     (0x6969, "NFS: whether fsync reaches a disk depends on the server"),
     (0xff53_4d42, "CIFS: whether fsync reaches a disk depends on the server"),
-    (0x794c_7630, "an overlay: recreating the container loses all data"),
+    (0x794c_7630, "an overlay file system: recreating the container loses all data"),
 ];
 
 /// The verdict on one property.
@@ -95,11 +95,16 @@ pub fn run(args: &CheckHost) -> Result<(), String> {
         }
         if args.peer.is_empty() {
             println!(
-                "not checked: UDP between the hosts; there: unibus-node check-host --listen, here: --peer HOST:PORT"
+                "not checked: UDP between the hosts; run `unibus-node check-host --listen` on another host, then \
+                 repeat this check with --peer HOST:PORT"
             );
         }
     }
-    if bad == 0 { Ok(()) } else { Err(format!("{bad} of {} checks found this machine not good enough", all.len())) }
+    if bad == 0 {
+        Ok(())
+    } else {
+        Err(format!("{bad} of {} checks failed: this machine is not good enough for a node", all.len()))
+    }
 }
 
 /// The directory, or the nearest one above it that exists: a node's own is made when it is installed.
@@ -109,8 +114,9 @@ fn existing(dir: &Path) -> &Path {
 
 fn resolve(peer: &str) -> Result<(String, SocketAddr), String> {
     let name = address::host_port(peer).map_err(|why| format!("--peer: {why}"))?;
-    let found = name.to_socket_addrs().map_err(|error| format!("--peer {name}: {error}; check DNS or hosts"))?;
-    let first = found.into_iter().next().ok_or_else(|| format!("--peer {name}: the name has no address"))?;
+    let found = name.to_socket_addrs().map_err(|error| format!("--peer {name}: {error}; check DNS or /etc/hosts"))?;
+    let first =
+        found.into_iter().next().ok_or_else(|| format!("--peer {name}: the name does not resolve to an address"))?;
     Ok((name, first))
 }
 
@@ -128,13 +134,13 @@ fn fsync(dir: &Path) -> Found {
     let mut times = match measure_fsync(dir) {
         Ok(times) => times,
         Err(error) => {
-            return Found::new("fsync", Verdict::Bad, format!("{}: {error}", dir.display()), "a directory to write to");
+            return Found::new("fsync", Verdict::Bad, format!("{}: {error}", dir.display()), "a writable directory");
         }
     };
     times.sort();
     let p99 = times[(times.len() * 99 / 100).min(times.len() - 1)];
     let verdict = of_time(p99, FSYNC_GOOD, FSYNC_BAD);
-    let found = format!("{} ms for 99 of 100 in {}, {} writes", ms(p99), dir.display(), times.len());
+    let found = format!("{} ms at the 99th percentile in {}, over {} writes", ms(p99), dir.display(), times.len());
     Found::new("fsync", verdict, found, expected)
 }
 
@@ -186,7 +192,10 @@ fn files() -> Found {
     let kernel = os::open_files_max().unwrap_or(hard);
     let (verdict, found) = match (hard >= FILES, kernel >= FILES) {
         (true, _) => (Verdict::Good, "allowed here".to_owned()),
-        (false, true) => (Verdict::Warning, format!("{hard} allowed in this shell; the unit of `plan` raises it")),
+        (false, true) => (
+            Verdict::Warning,
+            format!("{hard} allowed in this shell; the systemd unit written by `plan` raises the limit"),
+        ),
         (false, false) => (Verdict::Bad, format!("{kernel} allowed by the kernel (sysctl fs.nr_open)")),
     };
     Found::new("files", verdict, found, expected)
@@ -194,7 +203,7 @@ fn files() -> Found {
 
 /// Asks systemd, which reads the kernel's own state: that is right whichever program keeps the time.
 fn clock() -> Found {
-    let expected = "a clock that a time service keeps, such as chrony or systemd-timesyncd";
+    let expected = "a clock synchronized by a time service such as chrony or systemd-timesyncd";
     let asked = Command::new("timedatectl").args(["show", "--property=NTPSynchronized", "--value"]).output();
     let answer =
         asked.ok().filter(|it| it.status.success()).map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned());

@@ -48,7 +48,10 @@ pub async fn set_up(args: &Join) -> Result<PathBuf, String> {
     create_dir(&args.dir).map_err(|error| error.to_string())?;
     let keys = Keys::load_or_make(&args.dir)?;
     let application = keys.application(args, &token)?;
-    eprintln!("asks to become a node at {}; the maker of the token answers", application.host);
+    eprintln!(
+        "asking to join as a node at {}; waiting for an answer from the command that created the token",
+        application.host
+    );
     let admission = ask(&token, &application).await?;
     if admission.application_hash != sha256(&application.encode_to_vec())[..] {
         return Err("join: another host has used the token, which is valid for one host; ask for another token".into());
@@ -147,7 +150,7 @@ fn own_address(nodes: &[String]) -> Result<String, String> {
 
 /// The addresses of this host and of a node, in a connection to that node.
 fn route_to(node: &str) -> io::Result<(IpAddr, IpAddr)> {
-    let mut failure = io::Error::other("the name has no address");
+    let mut failure = io::Error::other("the name does not resolve to an address");
     for address in node.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, PATIENCE) {
             Ok(stream) => return Ok((stream.local_addr()?.ip(), address.ip())),
@@ -200,15 +203,16 @@ async fn ask(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdm
 fn client(token: &JoinToken, node: &str) -> Result<EnrollmentServiceClient<Channel>, String> {
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&token.ca));
     let endpoint = Endpoint::from_shared(format!("https://{node}")).and_then(|endpoint| endpoint.tls_config(tls));
-    let endpoint = endpoint.map_err(|error| format!("node {node} of the token: {error}"))?;
+    let endpoint = endpoint.map_err(|error| format!("node {node}, listed in the token: {error}"))?;
     Ok(EnrollmentServiceClient::new(endpoint.connect_timeout(PATIENCE).timeout(PATIENCE).connect_lazy()))
 }
 
 fn write(dir: &Path, files: &[FolderFile]) -> Result<(), String> {
     for name in FILES {
         let file = files.iter().find(|file| file.name == name);
-        let file =
-            file.ok_or_else(|| format!("join: the answer lacks {name}; upgrade unibus-node where the token was made"))?;
+        let file = file.ok_or_else(|| {
+            format!("join: the answer lacks {name}; upgrade unibus-node on the machine that created the token")
+        })?;
         replace_file(&dir.join(name), &file.content).map_err(|error| error.to_string())?;
     }
     Ok(())

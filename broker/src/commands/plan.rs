@@ -15,7 +15,9 @@ use crate::setup::plan::{self, Plan, PlanNode, Renewal, Tuning};
 /// Makes or changes a plan, and then copies its folders if that is asked for.
 pub fn run(args: &PlanArgs) -> Result<(), String> {
     if args.add.is_none() && args.renew.is_none() && args.place != HostPlace::default() {
-        return Err("ports and data directories belong in the list of hosts; the flags are for --add".into());
+        return Err("the options for ports, peer host and data directory apply only to --add; otherwise, set these \
+                    values in the list of hosts"
+            .into());
     }
     let is_changed = args.cluster.is_some() || args.add.is_some() || args.renew.is_some();
     if is_changed {
@@ -38,7 +40,9 @@ fn write(args: &PlanArgs) -> Result<(), String> {
         let (plan, folders) = added.map_err(|error| error.to_string())?;
         return tell_added(&plan, &folders);
     }
-    let Some(cluster) = &args.cluster else { return Err("name the list of hosts, or --add".into()) };
+    let Some(cluster) = &args.cluster else {
+        return Err("pass a list of hosts (cluster.toml), or use --add to add a node".into());
+    };
     let cluster = plan::read_cluster_file(cluster).map_err(|error| error.to_string())?;
     for warning in cluster.warnings() {
         eprintln!("warning: {warning}");
@@ -66,14 +70,16 @@ fn write(args: &PlanArgs) -> Result<(), String> {
     tell_ports(&plan.nodes);
     if !args.send {
         eprintln!(
-            "Each folder goes to its host as /etc/unibus; it holds private keys, and README.txt has the commands to run there.\n\
-             To copy them over ssh:\n  unibus-node plan --out {} --send",
+            "Copy each folder to its host as /etc/unibus. It holds private keys, and its README.txt lists the \
+             commands to run.\n\
+             To copy the folders over ssh:\n  \
+             unibus-node plan --out {} --send",
             out.display()
         );
     }
     eprintln!(
-        "Keep {} offline. Once the nodes run, on one of their hosts, the first admin (unibusctl identity new HANDLE makes\n\
-         HANDLE.pub):\n  \
+        "Keep {} offline. Once the nodes are running, add the first admin on one of their hosts\n\
+         (`unibusctl identity new HANDLE` creates HANDLE.pub):\n  \
          unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub",
         out.join("ca").display()
     );
@@ -100,14 +106,14 @@ fn after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>) -> String 
     match what {
         Renewal::Authorities => format!(
             "{hand_over}\n\
-             Then give {} to all users of the cluster, instead of the file that `unibusctl profile show`\n\
-             names as ca: it has the old and the new authority. Clients without it are locked out by the next step:\n  \
-             unibus-node plan --out {out} --renew certificates",
+             Then give {} to all users of the cluster, to replace the file that `unibusctl profile show`\n\
+             lists as ca. It contains both the old and the new authority. The next step locks out clients that lack \
+             it:\n  unibus-node plan --out {out} --renew certificates",
             folder.map_or_else(|| "client-ca.crt".into(), |folder| folder.join("client-ca.crt").display().to_string())
         ),
         Renewal::Certificates => format!(
             "{hand_over}\n\
-             After an exchange of authorities, once all nodes have them, the old authorities can go:\n  \
+             If you are replacing the authorities, remove the old ones once all nodes have the new certificates:\n  \
              unibus-node plan --out {out} --renew retire"
         ),
         Renewal::Retire => hand_over,
@@ -116,15 +122,18 @@ fn after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>) -> String 
 
 fn tell_unchanged(plan: &Plan, out: &Path) {
     println!(
-        "cluster {}: nothing changed: {} has all {} nodes of the list already, and is never overwritten",
+        "cluster {}: nothing changed: {} already has all {} nodes of the list, and a plan is never overwritten",
         plan.cluster,
         out.display(),
         plan.nodes.len()
     );
     for node in plan.nodes.iter().filter(|node| !out.join(&node.name).exists()) {
-        eprintln!("{} has no folder there: it was moved away, or the plan was interrupted", node.name);
+        eprintln!("{} has no folder in the plan: the folder was moved away, or `plan` was interrupted", node.name);
     }
-    eprintln!("For one more node, add a [[node]] or use --add NAME --host HOST; for another cluster, another --out.");
+    eprintln!(
+        "To add a node, add a [[node]] to the list or use --add NAME --host HOST. To create another cluster, \
+         choose another --out."
+    );
 }
 
 fn tell_added(plan: &Plan, folders: &[PathBuf]) -> Result<(), String> {
@@ -136,9 +145,10 @@ fn tell_added(plan: &Plan, folders: &[PathBuf]) -> Result<(), String> {
         tell_ports(added);
         eprintln!("The other nodes' firewalls must let {name} reach their UDP ports too.");
         eprintln!(
-            "The folder goes to its host as /etc/unibus (--send copies it); README.txt in it has the commands to run there.\n\
-             The node asks to be taken in; then an admin runs one of:\n  \
-             unibusctl node add {name}\n  unibusctl node replace OLD --with {name}"
+            "Copy the folder to its host as /etc/unibus (--send does that). Its README.txt lists the commands to \
+             run.\nOnce started, the node asks to join the cluster. An admin then runs one of:\n  \
+             unibusctl node add {name}\n  \
+             unibusctl node replace OLD --with {name}"
         );
     }
     Ok(())

@@ -60,7 +60,7 @@ pub(super) async fn ready(file: &NodeFile, base: &Path) -> Result<(), String> {
 
 async fn ask(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
     let asked = tokio::time::timeout(PATIENCE, ask_patiently(file, base, path));
-    asked.await.map_err(|_| format!("{path}: no answer of node {} within {} s", file.name, PATIENCE.as_secs()))?
+    asked.await.map_err(|_| format!("{path}: no answer from node {} within {} s", file.name, PATIENCE.as_secs()))?
 }
 
 async fn ask_patiently(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
@@ -105,9 +105,10 @@ fn server_name(file: &NodeFile) -> Result<ServerName<'static>, String> {
 
 fn remedy(file: &NodeFile, error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => "the node does not run: its log says why",
+        io::ErrorKind::ConnectionRefused => "the node does not run: check its log for the reason",
         _ if file.admin.client_ca.is_some() => {
-            "the port requires a certificate of admin.client_ca and rejects the node's own: pass one with curl --cert"
+            "the port requires a client certificate issued by admin.client_ca and rejects the node's own; use curl \
+             --cert with such a certificate"
         }
         _ => "does the node run with this configuration?",
     }

@@ -109,7 +109,10 @@ fn recover_node(args: &Recover) -> Result<(), String> {
 fn join_cluster(args: &Join) -> Result<(), String> {
     let config = block_on(join::set_up(args))?;
     if args.no_run {
-        eprintln!("next, as {} says: install its unit and start the node", args.dir.join("README.txt").display());
+        eprintln!(
+            "next, install the systemd unit and start the node, as described in {}",
+            args.dir.join("README.txt").display()
+        );
         return Ok(());
     }
     run_node(&Run { config, ..Run::default() })

@@ -34,7 +34,12 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let (net, plan) = resolved.bind_peer_port()?;
     let env = ProductionEnv::new(net.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
     let dir = resolved.data_dir;
-    let blank = || format!("data directory {}: it is blank, expected that of a node that was a member", dir.display());
+    let blank = || {
+        format!(
+            "data directory {}: it is blank, expected the data of a node that was a member of a cluster",
+            dir.display()
+        )
+    };
     Identity::load(&env, &dir).await.map_err(|error| error.to_string())?.ok_or_else(blank)?;
     let opened = Identity::open(&env, &dir, plan.cluster, resolved.node).await;
     let (identity, _lock) = opened.map_err(|error| error.to_string())?;
@@ -45,34 +50,35 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let Found { others, entries, next } = look(&env, identity, &config).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
-    println!("{name} has {entries} entries in its logs; the other nodes of its cluster: {names}");
+    println!("{name} has {entries} entries in its logs; the other nodes of its cluster are {names}");
     let alive = answering(&net, &others).await;
     if !alive.is_empty() {
         return Err(format!(
-            "recover {name}: {} is not lost, it answers. While a majority runs nothing is lost: start this node as usual. \
-             To give up a node, stop it first, and never start it again",
+            "recover {name}: {} is not lost: it still answers. As long as a majority is running, no data is lost, so \
+             start this node as usual. To give up a node, stop it first and never start it again",
             alive.join(", ")
         ));
     }
     if !others_are_lost {
         return Err(format!(
-            "nothing was changed. With --others-are-lost {name} goes on alone: messages that only the others had are lost, \
-             even if acknowledged, and {names} can never come back. If one of them can be started, do that instead. If several \
-             nodes survive, recover the one with the most entries"
+            "nothing was changed. With --others-are-lost, {name} continues alone: messages that only the other nodes \
+             had are lost, even if acknowledged, and {names} can never come back. If one of those nodes can be \
+             started, do that instead. If several nodes survive, recover the one with the most entries"
         ));
     }
     go_on_alone(env, identity, config).await?;
     net.close().await;
-    println!("{name} is the cluster now, without {names}");
+    println!("{name} is now the only node of the cluster, without {names}");
     eprintln!("{}", next_steps(&others, next));
     Ok(())
 }
 
 /// The operator's next steps, with a new node in place of each lost one.
 fn next_steps(lost: &[PlannedNode], next: u64) -> String {
-    let mut steps = "Next: start it (systemctl start unibus-node), and check what may have to be repeated:\n  \
+    let mut steps = "Next: start the node (systemctl start unibus-node), and check whether recent admin actions were \
+                     lost:\n  \
                      unibusctl audit tail\n\
-                     Then replace each lost node, on its host or another one. Where the plan is:"
+                     Then replace each lost node, on its host or another one. On the machine that has the plan, run:"
         .to_owned();
     for (node, id) in lost.iter().zip(next..) {
         let ((peer_host, peer), (host, client)) = (split(&node.peer_address), split(&node.client_address));
@@ -88,7 +94,7 @@ fn next_steps(lost: &[PlannedNode], next: u64) -> String {
         }
         steps.push_str(&format!("\n  {add}"));
     }
-    steps.push_str("\nStart each as README.txt in its folder says, and take it in:");
+    steps.push_str("\nStart each new node as the README.txt in its folder describes, and add it to the cluster:");
     lost.iter().zip(next..).for_each(|(_, id)| steps.push_str(&format!("\n  unibusctl node add n{id}")));
     steps
 }
@@ -119,7 +125,7 @@ async fn look(env: &ProductionEnv, identity: Identity, config: &StoreConfig) -> 
     let others = rows.into_iter().filter(|row| id_of(row) != identity.node && state(row) != NodeState::Removed);
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
     match others.is_empty() {
-        true => Err("this node knows of no others: there is nothing to recover from, start it".into()),
+        true => Err("this node knows of no other nodes, so there is nothing to recover from; start it as usual".into()),
         false => Ok(Found { others, entries, next }),
     }
 }

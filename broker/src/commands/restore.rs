@@ -33,17 +33,19 @@ pub async fn run(args: &Restore) -> Result<(), String> {
     content.check()?;
     println!("{}", content.describe(&name, cluster));
     if args.dry_run {
-        eprintln!("nothing was written; what came after the backup began is not in it");
+        eprintln!("nothing was written; the backup does not contain changes made after it began");
         return Ok(());
     }
-    let Some(hosts) = &args.hosts else { return Err("name the list of the new hosts: --hosts cluster.toml".into()) };
+    let Some(hosts) = &args.hosts else {
+        return Err("pass the list of the new hosts with --hosts cluster.toml".into());
+    };
     let hosts = plan::read_cluster_file(hosts).map_err(|error| error.to_string())?;
     hosts.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
     let shards = content.cluster.shards;
     if hosts.shards != shards {
         return Err(format!(
-            "shards: found {}, expected {shards}, which is fixed for the cluster's life: write `shards = {shards}` at the \
-             beginning of the list of hosts",
+            "shards: found {}, expected {shards}, because the number of shards can never change; write `shards = \
+             {shards}` at the beginning of the list of hosts",
             hosts.shards
         ));
     }
@@ -73,7 +75,8 @@ fn check_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), Stri
     }
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     Err(format!(
-        "{}: found {} MiB free, expected {} MiB for a copy per node; free space, or name another disk with --out",
+        "{}: found {} MiB free, expected {} MiB for one copy per node; free up space, or choose another disk with \
+         --out",
         out.display(),
         mib(free),
         mib(needed)
@@ -85,7 +88,7 @@ fn check(backups: &BackupDir, record: &BackupRecord) -> Result<(), String> {
     let files = files_of(record)?;
     match files.iter().find(|file| !backups.has(**file)) {
         Some(missing) => Err(format!(
-            "{}: not found in full length, expected {} bytes; use another backup or another copy of this one",
+            "{}: the file is missing or incomplete, expected {} bytes; use another backup or another copy of this one",
             backups.path(*missing).display(),
             missing.length
         )),
@@ -153,8 +156,8 @@ impl Content {
             0 => Err("the backup has no cluster: it was taken before one had formed".into()),
             1..=FEATURE_LEVEL => Ok(()),
             _ => Err(format!(
-                "the backup has commands of level {level}, and this version knows those up to {FEATURE_LEVEL}: use the \
-                 version that the cluster had"
+                "the backup requires feature level {level}, but this version supports only levels up to \
+                 {FEATURE_LEVEL}; use the version that the cluster was running"
             )),
         }
     }
@@ -168,7 +171,7 @@ impl Content {
         let nodes = self.nodes.iter().filter(|row| state(row) != NodeState::Removed);
         let nodes: Vec<&str> = nodes.filter_map(|row| Some(row.node.as_ref()?.name.as_str())).collect();
         format!(
-            "backup {name} of cluster {cluster}, with all that was acknowledged before that time\n  \
+            "backup {name} of cluster {cluster}, containing everything that was acknowledged before that time\n  \
              rooms {}, entries in them {}, users {}, nodes then {}",
             self.rooms,
             self.messages,
@@ -226,10 +229,12 @@ fn tell(restored: &Plan, args: &Restore) {
     );
     let ca = restored.nodes.first().map_or_else(|| out.clone(), |node| out.join(&node.name).join("client-ca.crt"));
     match args.ca {
-        Some(_) => eprintln!("Users go on with their profiles, if the hosts have the old addresses for clients."),
+        Some(_) => {
+            eprintln!("Existing profiles keep working if the new hosts have the same client addresses as the old ones.")
+        }
         None => eprintln!(
-            "Clients do not trust the new hosts yet: give {} to all users, instead of the file that\n\
-             `unibusctl profile show` names as ca.",
+            "Clients do not trust the new hosts yet: give {} to all users, to replace the file that\n\
+             `unibusctl profile show` lists as ca.",
             ca.display()
         ),
     }

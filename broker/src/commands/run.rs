@@ -83,9 +83,9 @@ pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(
         fault = node.fault() => Err(fault),
         () = stop => Ok(()),
         // A node without one of its ports is half dead and must not appear healthy.
-        _ = &mut client => Err("the client port ended; the process stops so that it is restarted".into()),
-        _ = &mut local => Err("the local socket ended; the process stops so that it is restarted".into()),
-        _ = &mut admin => Err("the admin port ended; the process stops so that it is restarted".into()),
+        _ = &mut client => Err("the client listener failed; the process exits so that it can be restarted".into()),
+        _ = &mut local => Err("the local socket failed; the process exits so that it can be restarted".into()),
+        _ = &mut admin => Err("the admin listener failed; the process exits so that it can be restarted".into()),
     };
     if outcome.is_ok() {
         tracing::info!("stopping");
@@ -147,7 +147,7 @@ fn node_config(resolved: &Resolved, plan: Plan) -> NodeConfig {
 fn open_local(data_dir: &Path) -> Result<LocalSocket, String> {
     LocalSocket::bind(data_dir).map_err(|error| {
         let path = data_dir.join(listen::SOCKET_NAME);
-        format!("open the local socket {}: {error}; a socket's path has at most 107 bytes", path.display())
+        format!("open the local socket {}: {error}; the path of a socket is limited to 107 bytes", path.display())
     })
 }
 

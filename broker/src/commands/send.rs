@@ -40,7 +40,7 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
     for folder in &folders {
         let (name, host) = (&folder.name, &folder.host);
         match look(folder) {
-            Ok(Found::Same) => println!("{name}  {host}  has its folder"),
+            Ok(Found::Same) => println!("{name}  {host}  already has its folder"),
             Ok(Found::Free(version)) => {
                 let program = if version.is_empty() { "unibus-node is not installed" } else { &version };
                 println!("{name}  {host}  {} -> /etc/unibus ({program})", folder.path.display());
@@ -53,7 +53,7 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
         }
     }
     if !free.is_empty() && !is_confirmed && !confirm(free.len())? {
-        eprintln!("nothing was copied; with --yes it is");
+        eprintln!("nothing was copied; pass --yes to copy without confirmation");
         return Ok(());
     }
     for (folder, is_installed) in free {
@@ -61,14 +61,19 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
             Ok(_) => {
                 println!("{}  {}  has its folder now", folder.name, folder.host);
                 if folder.path.join(plan::RESTORED).exists() {
-                    eprintln!("  there: move its data to its place and start it, as /etc/unibus/README.txt says");
+                    eprintln!(
+                        "  on that host: move the restored data into place and start the node, as \
+                               /etc/unibus/README.txt describes"
+                    );
                     continue;
                 }
                 let start = "systemctl enable --now unibus-node";
                 match is_installed {
                     true => eprintln!("  ssh {} {start}", folder.host),
                     false => {
-                        eprintln!("  there: install the package unibus, then {start}; or see /etc/unibus/README.txt")
+                        eprintln!(
+                            "  on that host: install the package unibus, then {start}; or see /etc/unibus/README.txt"
+                        )
                     }
                 }
             }
@@ -81,7 +86,7 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
     match problems[..] {
         [] => Ok(()),
         _ => Err(format!(
-            "plan --send: {} did not get their folders; run it again once that is solved",
+            "plan --send: {} did not get their folders; fix the problems above and run the command again",
             problems.join(", ")
         )),
     }
@@ -97,7 +102,7 @@ fn look(folder: &Folder) -> Result<Found, String> {
         return match own_data(&folder.path)? {
             None => Ok(Found::Free(version.into())),
             Some(data) => Err(format!(
-                "{} has data of this node; copy the folder yourself, and start the node only there",
+                "{} contains this node's data; copy the folder yourself, and start the node only there",
                 data.display()
             )),
         };
@@ -105,8 +110,8 @@ fn look(folder: &Folder) -> Result<Found, String> {
     match Identity::of(config).map_err(|error| format!("its /etc/unibus/node.toml: {error}"))? {
         found if found == own => Ok(Found::Same),
         Identity { node_id, cluster } => Err(format!(
-            "it is node {node_id} of cluster {} already, expected none, or node {} of cluster {}; if that node is lost for \
-             good, remove /etc/unibus there",
+            "it is node {node_id} of cluster {} already, expected an unused host or node {} of cluster {}; if the \
+             existing node is permanently lost, remove /etc/unibus on that host",
             cluster.id, own.node_id, own.cluster.id
         )),
     }
@@ -180,7 +185,7 @@ fn confirm(folders: usize) -> Result<bool, String> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    eprint!("copy {folders} of them? [y/N] ");
+    eprint!("copy {folders} folder(s) to the hosts? [y/N] ");
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer).map_err(|error| format!("read the answer: {error}"))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

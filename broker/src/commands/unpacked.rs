@@ -26,7 +26,7 @@ impl Unpacked {
     /// Reads standard input into a new folder beside `out`.
     pub fn beside(out: &Path) -> Result<Self, String> {
         if io::stdin().is_terminal() {
-            return Err("standard input is a terminal, expected what `unibusctl backup create -` wrote: \
+            return Err("standard input is a terminal, expected the output of `unibusctl backup create -`; run: \
                         unibus-node restore - < FILE"
                 .into());
         }

@@ -19,11 +19,11 @@ const BACKLOG: i32 = 1_024;
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
-            "no interface of this host has that address: behind NAT, listen on 0.0.0.0 with the same port (a node: \
-             [listen] in node.toml); otherwise check that the address is meant for this host"
+            "no interface of this host has that address: behind NAT, listen on 0.0.0.0 with the same port (for a \
+             node, set [listen] in node.toml); otherwise check that the address is meant for this host"
         }
         io::ErrorKind::PermissionDenied => "choose a port above 1023, or allow this user to bind privileged ports",
-        _ => "stop what listens there (this node?), or choose another port",
+        _ => "stop the process that listens on that port (is this node already running?), or choose another port",
     }
 }
 

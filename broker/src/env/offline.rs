@@ -61,7 +61,7 @@ impl Net for NoNet {
     type Rx = NoStream;
 
     async fn connect(&self, peer: NodeId, _lane: Lane) -> Result<Duplex<Self>, NetError> {
-        Err(NetError::Unreachable(format!("node {peer}: this program talks to no node")))
+        Err(NetError::Unreachable(format!("node {peer}: this command runs offline and cannot connect to other nodes")))
     }
 
     async fn accept(&self) -> Result<(NodeId, Duplex<Self>), NetError> {

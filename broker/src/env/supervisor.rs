@@ -36,6 +36,6 @@ pub fn tell_stopping() {
 
 fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "tell systemd how the node is");
+        tracing::warn!(%error, "report the node's status to systemd");
     }
 }

@@ -49,8 +49,8 @@ pub fn misread_level(filter: &str) -> Option<String> {
     };
     let word = filter.split(',').map(str::trim).find(|word| !is_meant(word))?;
     Some(format!(
-        "log: found {word:?}, which is no level, so that hardly anything is logged; expected off, error, warn, info, debug or \
-         trace, or a part of the program with its level, such as unibus_broker=debug"
+        "log: found {word:?}, which is not a log level, so almost nothing will be logged; expected off, error, warn, \
+         info, debug or trace, or a module with a level, such as unibus_broker=debug"
     ))
 }
 
@@ -93,7 +93,7 @@ pub fn abort_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         report(info);
-        tracing::error!("{info}: this is a defect of unibus-node, and the process ends");
+        tracing::error!("{info}: this is a bug in unibus-node, and the process exits");
         process::abort();
     }));
 }

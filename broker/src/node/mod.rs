@@ -100,7 +100,7 @@ impl<E: Env> Node<E> {
         let formation = Formation::load(env.clone(), data_dir.clone(), identity, plan.clone(), join).await?;
         let formation = Arc::new(formation);
         let members = Members::new(identity, &store, plan.planned_nodes());
-        let members = Arc::new(members.ok_or_else(|| StoreError::Config("a store without groups".into()))?);
+        let members = Arc::new(members.ok_or_else(|| StoreError::Config("the store has no Raft groups".into()))?);
         let vitals = NodeVitals::new(env.clone(), node, data_dir, store.clone(), formation.clone(), members.clone());
         let vitals = Arc::new(vitals);
         let service = Service::new(ServiceParts {
@@ -162,7 +162,7 @@ impl<E: Env> Node<E> {
         let (store, service) = (store.clone(), service.clone());
         spawn::<E>(async move {
             let why = watch::run(env, members, service.clone()).await;
-            tracing::error!(why, "this node no longer takes part, and serves nothing");
+            tracing::error!(why, "this node no longer takes part in the cluster and serves no requests");
             service.stop();
             store.shutdown().await;
         });
@@ -214,7 +214,9 @@ impl<E: Env> Node<E> {
         let Inner { service, store, vitals, .. } = &*self.inner;
         vitals.stop();
         match timeout::<E, _>(HAND_OVER_PATIENCE + service.shards().peers().allowance(), service.hand_over()).await {
-            Some(kept) => kept.iter().for_each(|why| tracing::info!(%why, "leadership kept to the end")),
+            Some(kept) => {
+                kept.iter().for_each(|why| tracing::info!(%why, "leadership could not be handed over before shutdown"))
+            }
             None => tracing::info!("leaderships were not handed over within {HAND_OVER_PATIENCE:?}"),
         }
         service.stop();
@@ -229,8 +231,8 @@ fn check_level<E: Env>(store: &Store<E>) -> Result<(), StoreError> {
     match cluster.map_or(0, |cluster| cluster.feature_level) {
         0..=FEATURE_LEVEL => Ok(()),
         level => Err(StoreError::Config(format!(
-            "the cluster uses commands of level {level}, and this version knows those up to {FEATURE_LEVEL}: run the version \
-             that the other nodes have"
+            "the cluster uses feature level {level}, but this version supports only levels up to {FEATURE_LEVEL}; run \
+             the same version as the other nodes"
         ))),
     }
 }

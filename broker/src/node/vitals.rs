@@ -155,7 +155,7 @@ impl<E: Env> NodeVitals<E> {
         let why = self.members.removed()?;
         // The directory of a node that was barred and not removed may hold the only copy of some data.
         let is_barred = self.store.barred().is_some();
-        Some(if is_barred { why } else { format!("{why}; stop this node, its directory is no longer needed") })
+        Some(if is_barred { why } else { format!("{why}; stop this node; its data directory is no longer needed") })
     }
 
     fn look(self: &Arc<Self>, service: &Service<E>) -> Vec<String> {
@@ -307,23 +307,27 @@ impl<E: Env> NodeVitals<E> {
             Some(Doubt::Unreached) => {
                 let leader = shards.group(first).ok().and_then(|replica| replica.leader());
                 let why = leader.and_then(|leader| shards.peers().link(leader)?.down()).unwrap_or_default();
-                format!("{groups}: the leader is heard and cannot be reached: {why}")
+                format!(
+                    "{groups}: this node receives the leader's heartbeats, but its own requests do not reach the \
+                         leader: {why}"
+                )
             }
             Some(Doubt::CutOff) => {
                 let stale = ids.iter().map(|group| self.replica(*group).stale_ms).max().unwrap_or(0) / 1_000;
                 let address = self.members.present().remove(&self.node).map(|node| node.peer_address);
                 format!(
-                    "{groups}: no entries get here, for {stale} s now, although the leader is heard: it sends them to {}; \
-                     compare `listen.peer` in node.toml of this node, and check the network between them",
+                    "{groups}: no entries have arrived for {stale} s, although the leader's heartbeats do. The leader \
+                     sends entries to {}; compare that address with `listen.peer` in this node's node.toml, and check \
+                     the network between the two nodes",
                     address.unwrap_or_default()
                 )
             }
             Some(Doubt::Behind) | None => match faults.iter().map(|(_, fault)| fault.missing).sum::<u64>() {
-                0 => format!("{groups}: asks the leader whether anything is missing here"),
+                0 => format!("{groups}: checking with the leader whether this node is up to date"),
                 missing => {
                     let still = faults.iter().filter_map(|(_, fault)| fault.still).max();
-                    let still = still.map(|still| format!("; none has come for {} s", still.as_secs()));
-                    format!("{groups}: catches up, {missing} entries are missing{}", still.unwrap_or_default())
+                    let still = still.map(|still| format!("; no entry has arrived for {} s", still.as_secs()));
+                    format!("{groups}: catching up, {missing} entries are missing{}", still.unwrap_or_default())
                 }
             },
         }

@@ -61,7 +61,7 @@ pub(super) fn page_token<T: std::str::FromStr>(token: &str) -> Outcome<Option<T>
     if token.is_empty() {
         return Ok(None);
     }
-    let wrong = |_| Failure::invalid("page_token: malformed, expected the next_page_token of the page before");
+    let wrong = |_| Failure::invalid("page_token: malformed, expected the next_page_token of the previous page");
     token.parse().map(Some).map_err(wrong)
 }
 
@@ -76,7 +76,9 @@ pub(super) fn publish(request: &PublishRequest) -> Outcome<()> {
     }
     if request.first_number == 0 || request.first_number.checked_add(count as u64).is_none() {
         let found = request.first_number;
-        return Err(Failure::invalid(format!("first_number: found {found}, a producer's first message has number 1")));
+        return Err(Failure::invalid(format!(
+            "first_number: found {found}, but a producer's first message has number 1"
+        )));
     }
     let bytes: usize = request.messages.iter().map(|message| message.body.len() + headers_bytes(message)).sum();
     if bytes > BATCH_BYTES_MAX {

@@ -172,7 +172,7 @@ impl<E: Env> Service<E> {
         let remedy = others.unwrap_or_else(|| {
             "start the others, or check that the firewalls pass UDP between the nodes' peer ports".into()
         });
-        (!is_majority).then(|| format!("has heard from {heard} of {nodes} nodes, itself included; {remedy}"))
+        (!is_majority).then(|| format!("this node has heard from {heard} of {nodes} nodes, itself included; {remedy}"))
     }
 
     /// Sets the configuration that `GetConfig` returns; only the first call counts.

@@ -77,7 +77,7 @@ impl<E: Env> Service<E> {
                     continue;
                 }
                 match self.forget_room(room, shard).await {
-                    Ok(()) => tracing::info!(%room, "a room whose removal was interrupted is gone"),
+                    Ok(()) => tracing::info!(%room, "finished the interrupted removal of a room"),
                     Err(failure) => tracing::warn!(%room, %failure, "a room's removal is not finished yet"),
                 }
             }
@@ -116,7 +116,7 @@ impl<E: Env> Service<E> {
     async fn finish(&self, room: RoomId, row: DirectoryRow) {
         let DirectoryRow { shard, event: Some(event), actor: Some(actor), .. } = row else { return };
         match self.create_and_activate(room, GroupId(shard), event, actor).await {
-            Ok(_) => tracing::info!(%room, "a room whose creation was interrupted is finished"),
+            Ok(_) => tracing::info!(%room, "finished the interrupted creation of a room"),
             Err(failure) => tracing::warn!(%room, %failure, "a room's creation is not finished yet"),
         }
     }

@@ -120,7 +120,7 @@ impl Authority {
             return Err(wrong(subject.unwrap_or("no name")));
         }
         if parsed.public_key().raw != key.subject_public_key_info() {
-            return Err(wrong("a certificate of another key"));
+            return Err(wrong("a certificate that belongs to a different key"));
         }
         Ok(Self { issuer: Issuer::new(Self::params(cluster, purpose), key), trusted_pem: cert_pem.clone(), cert_pem })
     }

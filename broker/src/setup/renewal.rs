@@ -126,7 +126,7 @@ impl CertificateSource {
         let tried = places.iter().try_for_each(|(name, trial, _)| {
             let file = files.iter().find(|file| file.name == *name).ok_or_else(|| format!("{name} is missing"))?;
             replace_file(&self.dir.join(trial), &file.content).map_err(|error| {
-                format!("{error}; a unit of systemd allows it with ReadWritePaths={}", self.dir.display())
+                format!("{error}; under systemd, allow writing with ReadWritePaths={}", self.dir.display())
             })
         });
         let source = Self { files: trial.clone(), ..self.clone() };
@@ -147,12 +147,15 @@ impl CertificateSource {
     fn check_vouched(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
         let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
         tls::check_peer(peer, &trusted)
-            .map_err(|error| format!("peer.crt comes from no authority that the node trusts: {error}"))?;
+            .map_err(|error| format!("peer.crt was not issued by an authority that the node trusts: {error}"))?;
         let read = |file| fs::read(renewed.dir.join(file)).map_err(|error| error.to_string());
         let trust = certs::trust_name(cluster, &read(&renewed.files.peer_ca)?, &read(&renewed.files.client_ca)?);
         match certs::has_dns_name(&peer.chain[0], &trust) {
             true => Ok(()),
-            false => Err("peer.crt does not vouch for the authorities that come with it".into()),
+            false => Err(
+                "peer.crt does not vouch for the authorities that were sent with it: it was issued for different ones"
+                    .into(),
+            ),
         }
     }
 
@@ -174,7 +177,7 @@ fn describe(what: &str, chain: &[CertificateDer<'_>]) -> Result<NodeCertificate,
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
     let (from, to) = (parsed.validity().not_before, parsed.validity().not_after);
     if from.timestamp() > now || to.timestamp() < now {
-        return Err(format!("tls.{what}_cert: valid only from {from} to {to}; renew it, or set the clock"));
+        return Err(format!("tls.{what}_cert: valid only from {from} to {to}; renew it, or correct the host's clock"));
     }
     let expires_ms = to.timestamp().unsigned_abs() * 1_000;
     Ok(NodeCertificate { port: what.into(), expires_ms, fingerprint: sha256(leaf).to_vec().into() })
@@ -222,7 +225,7 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
         match source.load(Some(cluster)) {
             Ok(certificates) => {
                 if let Err(error) = net.renew(&certificates.peer) {
-                    tracing::warn!(%error, "new certificates are not used: the old ones stay");
+                    tracing::warn!(%error, "the new certificates cannot be used; the node keeps the old ones");
                     continue;
                 }
                 client.renew(certificates.client);
@@ -232,7 +235,10 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
             }
             // Files are copied one by one: the next change may complete them.
             Err(problems) => {
-                tracing::warn!(why = problems.join("; "), "new certificates are not used yet: the old ones stay");
+                tracing::warn!(
+                    why = problems.join("; "),
+                    "the new certificates cannot be used yet; the node keeps the old ones"
+                );
             }
         }
     }

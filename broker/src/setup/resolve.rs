@@ -99,8 +99,8 @@ pub fn resolve(path: &Path, file: &NodeFile) -> Result<Resolved, Vec<String>> {
     let admin_access = problems.take(file.admin.access(base));
     if let Some(address) = listen_admin.filter(|address| !address.ip().is_loopback() && admin_access == Some(None)) {
         problems.add(format!(
-            "listen.admin: found {address}, expected a loopback address: it has no access control; for other hosts set \
-             admin.token_file or admin.client_ca"
+            "listen.admin: found {address}, expected a loopback address, because the port has no access control; to \
+             serve other hosts, set admin.token_file or admin.client_ca"
         ));
     }
     let timing = problems.take(file.timing());
@@ -161,7 +161,7 @@ pub fn log_format(file: &NodeFile) -> Result<LogFormat, String> {
 fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
     if written.starts_with("~") && !path.exists() {
         return Err(format!(
-            "data_dir: found {:?}, expected a path from the root: ~ is not expanded in a file",
+            "data_dir: found {:?}, expected an absolute path; ~ is not expanded in a file",
             written.display()
         ));
     }
@@ -170,12 +170,14 @@ fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
         Ok(found) if found.permissions().mode() & 0o077 != 0 => {
             let mode = found.permissions().mode() & 0o777;
             Err(format!(
-                "data_dir: mode of {path} is {mode:o}, expected 700 or stricter, it holds messages: run chmod 700 {path}",
+                "data_dir: mode of {path} is {mode:o}, expected 700 or stricter because the directory holds messages; \
+                 run chmod 700 {path}",
                 path = path.display()
             ))
         }
         _ if path.join(SOCKET_NAME).as_os_str().len() > SOCKET_PATH_MAX => Err(format!(
-            "data_dir: {} is too long, expected at most {} bytes: the node makes a socket in it, whose path has {SOCKET_PATH_MAX}",
+            "data_dir: {} is too long, expected at most {} bytes, because the node creates a socket in it and socket \
+             paths are limited to {SOCKET_PATH_MAX} bytes",
             path.display(),
             SOCKET_PATH_MAX - SOCKET_NAME.len() - 1
         )),
@@ -198,7 +200,7 @@ fn not_ours(path: &Path) -> String {
     let owner = fs::metadata(path).map_or_else(|_| "another one".into(), |found| format!("user {}", found.uid()));
     let dir = if path.ends_with(LOCK) { path.parent().unwrap_or(path) } else { path };
     format!(
-        "data_dir: {} belongs to {owner}, and the node runs as user {user}: as root, chown -R {user} {}",
+        "data_dir: {} belongs to {owner}, but the node runs as user {user}; as root, run chown -R {user} {}",
         path.display(),
         dir.display()
     )
@@ -212,7 +214,8 @@ fn check_makeable(path: &Path) -> Result<(), String> {
     }
     let user = rustix::process::geteuid().as_raw();
     Err(format!(
-        "data_dir: {path} does not exist, and user {user} cannot make it: as root, install -d -m 700 -o {user} {path}",
+        "data_dir: {path} does not exist, and user {user} cannot create it; as root, run install -d -m 700 -o {user} \
+         {path}",
         path = path.display()
     ))
 }
@@ -222,7 +225,9 @@ fn check_sign_key(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String
     if planned == Some(key.verifying_key().to_bytes()) {
         return Ok(());
     }
-    Err("tls.sign_key: it does not belong to cluster.node.sign_key of this node; copy this node's own folder".into())
+    Err("tls.sign_key: the key does not match this node's public key in cluster.node.sign_key; copy this node's own \
+         folder"
+        .into())
 }
 
 /// The problems of a configuration as a list, below the name of the file.

@@ -98,7 +98,7 @@ impl<E: Env> Shards<E> {
         let node = self.node();
         behind(Failure::new(
             ErrorCode::Overloaded,
-            format!("read: group {group}: node {node} catches up, {missing} entries are missing; ask another node"),
+            format!("read: group {group}: node {node} is catching up, {missing} entries are missing; ask another node"),
         ))
     }
 

@@ -80,7 +80,7 @@ impl<E: Env> Shards<E> {
         let bytes = group.encoded_len();
         let _reserved = self.inner.budget.reserve(bytes + OVERHEAD_BYTES)?;
         let (answer, answered) = oneshot::channel();
-        let stopping = || Failure::new(ErrorCode::Draining, "publish: this node is stopping; use another one");
+        let stopping = || Failure::new(ErrorCode::Draining, "publish: this node is stopping; use another node");
         let spans = spans.clone();
         let _queued = spans.step(|publish| tracing::debug_span!(target: TARGET, parent: publish, "queue", %shard));
         let waiting = Waiting { group, bytes, answer, spans, _queued, _reserved };

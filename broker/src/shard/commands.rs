@@ -67,7 +67,7 @@ impl<E: Env> Shards<E> {
         let deadline = now::<E>() + self.silence_max();
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { proposal, bytes, deadline, answer, _reserved };
-        let stopping = || Failure::new(ErrorCode::Draining, "propose: this node is stopping; use another one");
+        let stopping = || Failure::new(ErrorCode::Draining, "propose: this node is stopping; use another node");
         lane.send(waiting).map_err(|_| stopping())?;
         answered.await.unwrap_or_else(|_| Err(stopping()))
     }

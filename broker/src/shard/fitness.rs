@@ -63,7 +63,10 @@ impl<E: Env> Shards<E> {
         self.unfit_within(UNFIT_FOR).or_else(|| {
             let known = self.inner.fitness.known();
             let rests = known.rest.as_ref().is_some_and(|rest| !rest.is_over());
-            rests.then(|| "entries of its groups were not committed in time, though the other nodes heard it".into())
+            rests.then(|| {
+                "entries of its groups were not committed in time, although the other nodes received its heartbeats"
+                    .into()
+            })
         })
     }
 
@@ -107,7 +110,9 @@ impl<E: Env> Shards<E> {
         let found = self.meta().space().refuses_entries().and_then(|why| {
             let group = self.ids().find(|group| behind(group).is_some())?;
             let node = self.node();
-            Some(format!("node {node} takes no entries and is behind in group {group}: {why}; use another node"))
+            Some(format!(
+                "node {node} cannot store new entries and is behind in group {group}: {why}; use another node"
+            ))
         });
         let mut known = self.inner.fitness.known();
         known.starved = found.map(|why| {
@@ -137,7 +142,7 @@ impl<E: Env> Shards<E> {
         let behind = || {
             let status = replica.status();
             let behind = status.committed_index.saturating_sub(status.applied_index);
-            (behind > BEHIND_MAX).then(|| format!("it has {behind} entries to apply first"))
+            (behind > BEHIND_MAX).then(|| format!("it must first apply {behind} more entries"))
         };
         let unfit = if urgent { self.unfit_now() } else { self.unfit() };
         unfit.or_else(|| self.catches_up()).or_else(behind)
@@ -148,7 +153,7 @@ impl<E: Env> Shards<E> {
     fn catches_up(&self) -> Option<String> {
         let (votes, groups) =
             (self.inner.slots.iter().filter(|slot| slot.group.votes()).count(), self.inner.slots.len());
-        (votes < groups).then(|| format!("it catches up: it votes in {votes} of {groups} groups"))
+        (votes < groups).then(|| format!("it is still catching up, and votes in only {votes} of {groups} groups"))
     }
 
     /// Keeps the leadership of a group for `time`, whatever the ranking says.

@@ -45,7 +45,7 @@ impl<E: Env> Shards<E> {
             if confirmed.elapsed() < STEADY {
                 return;
             }
-            tracing::info!(placement = ?found, "this node's place in the network has changed");
+            tracing::info!(placement = ?found, "this node's network position relative to the others has changed");
         }
         *placement = found;
         *confirmed = now::<E>();

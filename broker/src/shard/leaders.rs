@@ -162,7 +162,7 @@ async fn hand_over<E: Env>(shards: &Shards<E>, group: GroupId, to: NodeId, takes
     let moved = if takes { shards.let_take(group, to).await } else { shards.offer_and_transfer(group, to).await };
     match &moved {
         Ok(()) => {
-            tracing::info!(%group, %to, took = ?begun.elapsed(), "leadership handed to the node that should lead");
+            tracing::info!(%group, %to, took = ?begun.elapsed(), "leadership handed over to the preferred node");
         }
         Err(why) => tracing::debug!(%group, %to, %why, "leadership not handed over"),
     }
@@ -195,7 +195,7 @@ impl<E: Env> Shards<E> {
         let answer = self.offer(to, LeadOffer { group: group.0, ..LeadOffer::default() }).await?;
         let up = Duration::from_millis(answer.uptime_ms);
         if up < SETTLED && self.uptime() >= SETTLED {
-            return Err(format!("it has run for only {up:?}"));
+            return Err(format!("it has been running for only {up:?}"));
         }
         self.transfer(group, to).await.map_err(|failure| failure.message)
     }
@@ -245,12 +245,16 @@ impl<E: Env> Shards<E> {
         }
         self.may_lead(group, to)?;
         if steps_back(&self.meta().view(|machine| machine.node_rows()), to) {
-            let why = "it is drained or being removed; `unibusctl node undrain` it first, or name another one";
+            let why =
+                "it is drained or being removed; run `unibusctl node undrain` for it first, or choose another node";
             let message = format!("transfer of group {group} to node {to}: {why}");
             return Err(Failure::new(ErrorCode::Forbidden, message));
         }
         let declined = |why: String| {
-            Failure::new(ErrorCode::Overloaded, format!("transfer of group {group} to node {to}: it declines: {why}"))
+            Failure::new(
+                ErrorCode::Overloaded,
+                format!("transfer of group {group} to node {to}: the node declines: {why}"),
+            )
         };
         let offer = LeadOffer { group: group.0, keep_ms: keep.as_millis() as u64, ..LeadOffer::default() };
         self.offer(to, offer).await.map_err(declined)?;

@@ -210,8 +210,8 @@ impl<E: Env> Shards<E> {
     fn no_time(&self, group: GroupId) -> Failure {
         let node = self.node();
         let message = format!(
-            "group {group}: node {node}, which leads it, has just started and does not know the other nodes' clocks yet; \
-             nothing was proposed; ask again"
+            "group {group}: its leader, node {node}, has just started and does not know the other nodes' clocks yet; \
+             nothing was proposed; try again"
         );
         Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT)
     }
@@ -219,7 +219,7 @@ impl<E: Env> Shards<E> {
     fn slot(&self, group: GroupId) -> Result<&Slot<E>, Failure> {
         let count = self.inner.slots.len();
         self.inner.slots.get(group.0 as usize).ok_or_else(|| {
-            Failure::invalid(format!("group {}: no such group, this cluster has 0 to {}", group.0, count - 1))
+            Failure::invalid(format!("group {}: no such group; this cluster has groups 0 to {}", group.0, count - 1))
         })
     }
 }

@@ -98,8 +98,8 @@ impl<E: Env> Shards<E> {
             Failure::new(
                 ErrorCode::OutcomeUnknown,
                 format!(
-                    "group {group}: node {} has applied entry {applied}, expected {index} within {:.1} s; \
-                     it is behind: ask again, or ask another node",
+                    "group {group}: node {} is behind: it has applied entry {applied}, and did not reach entry \
+                     {index} within {:.1} s; try again, or use another node",
                     self.node(),
                     began.elapsed().as_secs_f64()
                 ),
@@ -343,11 +343,13 @@ impl<E: Env> Shards<E> {
             .copied()
             .collect();
         match (all, lost.is_empty()) {
-            (0, _) => "this node has not heard of the group's voters yet".into(),
+            (0, _) => "this node does not know the group's voters yet".into(),
             (_, true) if self.full_voters(group).is_some() => {
                 format!("disks are full: {}", self.full_voters(group).unwrap_or_default())
             }
-            (_, true) => format!("all {all} voters are reachable from node {}, an election is under way", self.node()),
+            (_, true) => {
+                format!("all {all} voters are reachable from node {}, and an election is under way", self.node())
+            }
             (_, false) => format!(
                 "{up} of {all} voters are reachable from node {}, {needed} are needed; {}",
                 self.node(),

@@ -35,7 +35,7 @@ impl<E: Env> Shards<E> {
                 .after(FULL_HINT)
         };
         if !takes && let Some(why) = space.refuses_writes() {
-            return Err(full(format!("the disk of node {}, which leads it, is full: {why}", self.node())));
+            return Err(full(format!("the disk of node {}, the group's leader, is full: {why}", self.node())));
         }
         match self.no_space_on_majority(replica).or_else(|| self.low_on_majority(replica, proposal)) {
             Some(found) => Err(full(found)),
@@ -89,7 +89,11 @@ impl<E: Env> Shards<E> {
         let has_space = |voter: &&NodeId| **voter == self.node() || space(**voter);
         let (taking, all) = (voters.iter().filter(has_space).count(), voters.len());
         (2 * taking <= all).then(|| {
-            format!("{taking} of {all} voters have space for it, {} are needed: {}", all / 2 + 1, self.full(&voters))
+            format!(
+                "{taking} of {all} voters have enough disk space, but {} are needed: {}",
+                all / 2 + 1,
+                self.full(&voters)
+            )
         })
     }
 

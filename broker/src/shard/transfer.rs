@@ -70,7 +70,7 @@ impl<E: Env> Shards<E> {
             let voters: Vec<_> = status.voters.iter().map(NodeId::to_string).collect();
             return refuse(
                 ErrorCode::Invalid,
-                format!("it is no voter of the group, expected one of {}", voters.join(", ")),
+                format!("it is not a voter of the group, expected one of {}", voters.join(", ")),
             );
         }
         if !self.peers().is_reachable(to) {
@@ -85,7 +85,9 @@ fn not_leader(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
     let refused =
         |why: String| Failure::new(ErrorCode::NotLeader, format!("transfer of group {group} to node {to}: {why}"));
     match leader {
-        Some(leader) => refused(format!("node {leader} leads the group; ask there")).fact("leader", leader),
+        Some(leader) => {
+            refused(format!("node {leader} leads the group; send the request to that node")).fact("leader", leader)
+        }
         None => refused("no node leads the group; try again after the election".into()).after(NO_LEADER_HINT),
     }
 }

@@ -156,7 +156,7 @@ fn a_plan_is_extended_without_touching_what_it_has() {
     assert!(matches!(twice, Err(PlanError::Invalid { .. })), "{twice:?}");
     let beside = plan::add_host(&Host::new("n9", "10.0.0.4"), None, &planned.out, &rng, &Tuning::default());
     let error = beside.expect_err("n4 is there").to_string();
-    assert!(error.contains("10.0.0.4:7401, which n4 has") && error.contains("--replaces n4"), "{error}");
+    assert!(error.contains("10.0.0.4:7401, which n4 already uses") && error.contains("--replaces n4"), "{error}");
     for (path, bytes) in before {
         assert!(fs::read(&path).expect("there") == bytes, "{} was touched", path.display());
     }

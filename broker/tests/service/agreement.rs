@@ -21,7 +21,7 @@ async fn p10_who_differs_from_the_majority_stops_and_takes_its_state() {
         alice.publish(&room, number, &["said"]).await.unwrap();
     }
     let why = timeout::<HubEnv, _>(PATIENCE, cluster.nodes[2].fault()).await.expect("it stops in time");
-    assert!(why.contains("state hash") && why.contains("most nodes do not have this node's state"), "{why}");
+    assert!(why.contains("state hash") && why.contains("this node's state differs from the majority's"), "{why}");
     for right in [1, 2] {
         let fault = timeout::<HubEnv, _>(std::time::Duration::ZERO, cluster.nodes[right - 1].fault()).await;
         assert_eq!(fault, None, "n{right} goes on");

@@ -167,5 +167,8 @@ async fn any_node_takes_a_nonce_that_another_one_gave_and_once() {
     cluster.hub.cut(unibus_proto::id::NodeId(2));
     let refused = other.sign_in(orphan).await.expect_err("its node cannot be asked");
     assert_eq!(refused.code, ErrorCode::Unauthenticated);
-    assert!(refused.message.contains("n2 gave the nonce") && refused.message.contains("new challenge"), "{refused}");
+    assert!(
+        refused.message.contains("n2 issued the challenge") && refused.message.contains("new challenge"),
+        "{refused}"
+    );
 }

@@ -95,7 +95,7 @@ async fn replication_that_stands_still_shows_on_every_node() {
     let begun = now::<HubEnv>();
     eventually("it says so", || {
         let why = cluster.nodes[still as usize - 1].not_ready().join("\n");
-        why.contains(&format!("group {shard}: catches up")) && why.contains("none has come for")
+        why.contains(&format!("group {shard}: catching up")) && why.contains("no entry has arrived for")
     })
     .await;
     assert!(begun.elapsed() < STANDSTILL_NOTICED, "after {:?}", begun.elapsed());

@@ -138,7 +138,7 @@ async fn replaced_under_load(seed: u64) {
     eventually("n3 learns of it", || old.not_ready().join("").contains("removed from the cluster")).await;
     let refused = cluster.service(3).publish(&alice.caller, alice.publish_request(&room, count + 1, &["x"])).await;
     assert!(refused.is_err(), "a removed node served");
-    assert!(old.not_ready().join("").contains("node 4 is in its place"), "{:?}", old.not_ready());
+    assert!(old.not_ready().join("").contains("node 4 has replaced it"), "{:?}", old.not_ready());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,11 +156,11 @@ async fn a_node_hears_that_it_is_taken_in_while_a_member_says_nothing() {
         .await;
     cluster.hub.mute(NodeId(3));
     let new = cluster.join(4).await;
-    eventually("it says what it waits for", || new.not_ready().join("").contains("an admin to take it in")).await;
+    eventually("it says what it waits for", || new.not_ready().join("").contains("an admin to add this node")).await;
     let add = AddNodeRequest { request_id: unique(16), node: "n4".into() };
     cluster.service(1).add_node(&Caller::Local, add).await.unwrap();
     let begun = now::<HubEnv>();
-    eventually("it is taken in", || !new.not_ready().join("").contains("an admin to take it in")).await;
+    eventually("it is taken in", || !new.not_ready().join("").contains("an admin to add this node")).await;
     assert!(begun.elapsed() < Duration::from_millis(1_500), "it heard of it after {:?}", begun.elapsed());
 }
 
@@ -180,7 +180,10 @@ async fn a_node_that_still_catches_up_in_a_group_leads_none() {
     let leader = cluster.service(open_here.leader().unwrap().0 as usize);
     let to = TransferLeaderRequest { group: open.0, to: 4 };
     let refused = leader.transfer_leader(&Caller::Local, to).await.expect_err("it is busy");
-    assert!(refused.message.contains("it declines: it catches up: it votes in 2 of 3 groups"), "{refused}");
+    assert!(
+        refused.message.contains("the node declines: it is still catching up, and votes in only 2 of 3 groups"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,7 +226,7 @@ async fn a_cluster_grows_and_shrinks_but_keeps_a_live_majority() {
         .await;
     let add = |node: &str| AddNodeRequest { request_id: unique(16), node: node.into() };
     let refused = service.add_node(&Caller::Local, add("n4")).await.unwrap_err();
-    assert!(refused.message.contains("does not ask to be taken in"), "{refused}");
+    assert!(refused.message.contains("has not asked to join the cluster"), "{refused}");
     cluster.join(4).await;
     until_listed(&service, 4, "it asks", |node| node.state() == NodeState::Waiting).await;
     service.add_node(&Caller::Local, add("n4")).await.unwrap();

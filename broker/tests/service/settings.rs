@@ -45,7 +45,7 @@ async fn a_node_that_cuts_segments_elsewhere_is_not_taken_in_before_that_is_mend
     let new = cluster.join_with(4, |store| store.segment_bytes = OTHER).await;
     let fault = timeout::<HubEnv, _>(PATIENCE, new.fault()).await.expect("it ends, and says why");
     let refused = format!("store.segment_bytes is {OTHER} on node 4, {right} on node ");
-    assert!(fault.contains("asked to be taken in") && fault.contains(&refused), "{fault}");
+    assert!(fault.contains("asked to join the cluster") && fault.contains(&refused), "{fault}");
     let listed = cluster.service(1).list_nodes(&Caller::Local).await.unwrap();
     assert_eq!(listed.nodes.len(), 3, "nobody can take it in");
 
@@ -56,5 +56,5 @@ async fn a_node_that_cuts_segments_elsewhere_is_not_taken_in_before_that_is_mend
     let dir = cluster.dirs().nth(3).expect("its directory");
     let config = NodeConfig { join: true, ..node_config(NodeId(4), plan(4), dir) };
     let again = Box::pin(Node::start(cluster.hub.env(NodeId(4)), config, sign_key(4))).await.unwrap();
-    eventually("it asks", || again.not_ready().join("; ").contains("an admin to take it in")).await;
+    eventually("it asks", || again.not_ready().join("; ").contains("an admin to add this node")).await;
 }

@@ -190,7 +190,7 @@ async fn with_two_disks_without_any_space_nothing_is_promised() {
     assert!(first.message.contains("MiB free"), "{first}");
     let second = refused(&there, &room, 2).await;
     assert_eq!(second.code, ErrorCode::DiskFull, "{second}");
-    assert!(second.message.contains("1 of 3 voters have space for it, 2 are needed"), "{second}");
+    assert!(second.message.contains("1 of 3 voters have enough disk space, but 2 are needed"), "{second}");
 
     leave(&cluster, followers[0], None);
     eventually("there is a majority again", || !refusing(&followers[0])).await;

@@ -58,7 +58,8 @@ impl NewFile {
     /// Verifies the file, and makes it durable under its name.
     pub fn finish(self) -> Result<(), BackupError> {
         if self.hasher.sum() != self.expected {
-            let (found, expected) = ("bytes with another hash".into(), "those that the node announced".into());
+            let (found, expected) =
+                ("content with a different hash".into(), "the content that the node announced".into());
             let path = self.path.clone();
             self.discard()?;
             return Err(BackupError::Damaged { path, found, expected });
@@ -98,6 +99,6 @@ impl Syncs {
     /// Waits for the last sync.
     fn end(self) -> io::Result<()> {
         drop(self.asked);
-        self.thread.join().map_err(|_| io::Error::other("the thread that syncs has panicked"))?
+        self.thread.join().map_err(|_| io::Error::other("the thread that syncs the file has panicked"))?
     }
 }

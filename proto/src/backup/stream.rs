@@ -110,7 +110,7 @@ impl<W: Write> BackupWriter<W> {
     }
 
     fn wrong_bytes(&self) -> BackupError {
-        let (found, expected) = ("other bytes of a file".into(), "those that the node announced".into());
+        let (found, expected) = ("a file with different content".into(), "the content that the node announced".into());
         BackupError::Damaged { path: self.name.clone(), found, expected }
     }
 }
@@ -138,7 +138,7 @@ impl Streamed {
             streamed.add(entry.map_err(|error| unreadable(path, error))?, path, folder)?;
         }
         if streamed.records.is_empty() {
-            let found = format!("{} files and no record of a backup, which comes last", streamed.whole.len());
+            let found = format!("{} files but no backup record, which should end the stream", streamed.whole.len());
             return Err(not_a_backup(path, found));
         }
         if let Some(folder) = folder {
@@ -217,11 +217,11 @@ fn unreadable(path: &Path, error: io::Error) -> BackupError {
     // Those of the archive have no number.
     match error.raw_os_error() {
         Some(_) => io_at("read", path)(error),
-        None => not_a_backup(path, format!("a stream that is cut off, or something else ({error})")),
+        None => not_a_backup(path, format!("a stream that is cut off, or data in another format ({error})")),
     }
 }
 
 fn not_a_backup(path: &Path, found: String) -> BackupError {
-    let expected = "all that `unibusctl backup create -` wrote, not compressed".into();
+    let expected = "the complete, uncompressed output of `unibusctl backup create -`".into();
     BackupError::Damaged { path: path.into(), found, expected }
 }

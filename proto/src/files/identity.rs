@@ -184,8 +184,8 @@ impl Identity {
             (None, Some(public), Some(bundle)) => {
                 let public = VerifyingKey::from_bytes(&*key("public_user_key", public)?);
                 let bundle = hex::decode(bundle).ok().and_then(|bytes| Signed::decode(&*bytes).ok());
-                let bundle = bundle.ok_or_else(|| malformed("bundle is no signed bundle in hexadecimal".into()))?;
-                (public.map_err(|_| malformed("public_user_key is no Ed25519 key".into()))?, Root::Bundle(bundle))
+                let bundle = bundle.ok_or_else(|| malformed("bundle is not a signed bundle in hexadecimal".into()))?;
+                (public.map_err(|_| malformed("public_user_key is not an Ed25519 key".into()))?, Root::Bundle(bundle))
             }
             _ => return Err(malformed("expected either user_key, or public_user_key and bundle".into())),
         };

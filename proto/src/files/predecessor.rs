@@ -25,7 +25,7 @@ pub fn predecessors_key(path: &Path) -> Result<SigningKey, FileError> {
 /// Finds the only secret signing key, whatever the exact name of its field is.
 fn find(text: &str) -> Result<SigningKey, String> {
     let value: Value = serde_json::from_str(text)
-        .map_err(|error| format!("line {}, column {}: this is no JSON", error.line(), error.column()))?;
+        .map_err(|error| format!("line {}, column {}: this is not valid JSON", error.line(), error.column()))?;
     let mut fields = Vec::new();
     collect("", &value, &mut fields);
     let named = |name: &str, words: &[&str]| words.iter().any(|word| name.contains(word));
@@ -35,7 +35,7 @@ fn find(text: &str) -> Result<SigningKey, String> {
         let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
         return Err(format!(
             "found {} secret signing keys in its fields ({}), expected one: 64 or 128 hexadecimal digits in a field \
-             whose name has \"sign\" in it",
+             whose name contains \"sign\"",
             secret.len(),
             names.join(", ")
         ));
@@ -47,7 +47,7 @@ fn find(text: &str) -> Result<SigningKey, String> {
     let halves = public.iter().map(|(_, half)| &half[..]).chain([behind].into_iter().filter(|half| !half.is_empty()));
     match halves.into_iter().all(|half| half == own) {
         true => Ok(key),
-        false => Err(format!("{name} does not belong to the public key beside it")),
+        false => Err(format!("{name} does not belong to the public key in the same file")),
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
             assert_eq!(find(&text).as_ref().map(SigningKey::to_bytes), Ok([7; 32]), "{text}");
         }
         let bad = [
-            ("rubbish".into(), "no JSON"),
+            ("rubbish".into(), "not valid JSON"),
             (format!(r#"{{"kex":"{kex}"}}"#), "found 0 secret signing keys in its fields (kex)"),
             (format!(r#"{{"sign":"{seed}","signing":"{kex}"}}"#), "found 2 secret signing keys"),
             (format!(r#"{{"sign":"{seed}{kex}"}}"#), "does not belong"),

@@ -80,10 +80,11 @@ fn open_with(path: &Path, text: &str, passphrase: &str) -> Result<Zeroizing<Stri
     let malformed = |problem: &str| FileError::Malformed { path: path.into(), problem: problem.into() };
     let salt = hex::decode(&file.salt).map_err(|_| malformed("salt is not hexadecimal"))?;
     let mut bytes = Zeroizing::new(hex::decode(&file.sealed).map_err(|_| malformed("sealed is not hexadecimal"))?);
-    let key = key(passphrase, &salt, file.argon2id).ok_or_else(|| malformed("argon2id: its cost is out of bounds"))?;
+    let key = key(passphrase, &salt, file.argon2id)
+        .ok_or_else(|| malformed("argon2id: the cost parameters are out of bounds"))?;
     let opened = key.open_in_place(nonce(), Aad::from(&file.handle), &mut bytes);
     let opened = opened.map_err(|_| FileError::Passphrase { path: path.into() })?;
-    String::from_utf8(opened.to_vec()).map(Zeroizing::new).map_err(|_| malformed("what was sealed is no text"))
+    String::from_utf8(opened.to_vec()).map(Zeroizing::new).map_err(|_| malformed("the decrypted content is not text"))
 }
 
 /// The nonce. Each key seals one text, as every salt is new.

@@ -91,7 +91,8 @@ impl JoinToken {
     pub fn from_line(line: &str) -> Result<Self, String> {
         let malformed = || {
             format!(
-                "this is no join token: expected the line that `unibusctl node join-token create` made, with format {FORMAT:?}"
+                "this is not a join token: expected the line written by `unibusctl node join-token create`, with \
+                 format {FORMAT:?}"
             )
         };
         if line.len() > LINE_BYTES_MAX {

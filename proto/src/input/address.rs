@@ -40,14 +40,14 @@ pub fn host(text: &str) -> Result<String, String> {
         && address.parse::<Ipv6Addr>().is_ok()
     {
         return wrong(&format!(
-            "which is good on one host alone, where {zone:?} is a network: expected a global address"
+            "which is valid only on one host, because {zone:?} names a network interface: expected a global address"
         ));
     }
     if let Some((host, port)) = port_of(&found) {
-        return wrong(&format!("which has a port, expected the host alone: {host:?}, and the port {port} by itself"));
+        return wrong(&format!("which has a port, expected the host alone: {host:?}; give the port {port} separately"));
     }
     if found.contains(':') {
-        return wrong("which is no IPv6 address; expected one such as fd00::1, a DNS name or an IPv4 address");
+        return wrong("which is not an IPv6 address; expected one such as fd00::1, a DNS name or an IPv4 address");
     }
     name(bare.trim_end_matches('.').to_lowercase()).map_err(|why| format!("found {text:?}, {why}"))
 }
@@ -65,7 +65,7 @@ pub fn host_port(text: &str) -> Result<String, String> {
         return wrong(&format!("which is a URL ({scheme}), expected host:port: {bare:?}"));
     }
     if found.contains([',', ';', ' ', '\t', '\n']) {
-        return wrong("which is more than one address, expected one host:port; name each by itself");
+        return wrong("which is more than one address, expected one host:port; give each address separately");
     }
     if let Ok(address) = found.parse::<Ipv6Addr>() {
         // The last group may have been meant as the port.
@@ -107,11 +107,12 @@ fn usable(address: IpAddr) -> Result<String, String> {
     let address = address.to_canonical();
     let is_broadcast = address == IpAddr::V4(Ipv4Addr::BROADCAST);
     match address {
-        _ if address.is_unspecified() => Err("which stands for all addresses of a host, expected one by which others \
-                                              reach it"
-            .into()),
+        _ if address.is_unspecified() => {
+            Err("which stands for all addresses of a host, expected a specific address at which others can reach it"
+                .into())
+        }
         _ if address.is_multicast() || is_broadcast => {
-            Err("which is the address of many hosts, expected that of one".into())
+            Err("which is a multicast or broadcast address, expected the address of one host".into())
         }
         _ => Ok(address.to_string()),
     }
@@ -122,8 +123,8 @@ fn name(name: String) -> Result<String, String> {
     let is_number = |label: &&str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_digit());
     if let Some(foreign) = name.chars().find(|c| !c.is_ascii()) {
         return Err(format!(
-            "which has {foreign:?} in it; names of hosts are ASCII: expected the form of the name that begins with xn--, or \
-             an IP address"
+            "which contains the non-ASCII character {foreign:?}: expected the ASCII form of the name, which begins \
+             with xn--, or an IP address"
         ));
     }
     if labels.last().is_some_and(is_number) {
@@ -137,12 +138,12 @@ fn name(name: String) -> Result<String, String> {
                 let decimal = decimal.map(|label| if label.is_empty() { "0" } else { label }).collect::<Vec<_>>();
                 let octal = octal.collect::<Option<Vec<String>>>().map(|octal| format!(" or {}", octal.join(".")));
                 Err(format!(
-                    "whose zeros have two meanings, expected {}{}",
+                    "whose leading zeros are ambiguous (decimal or octal), expected {}{}",
                     decimal.join("."),
                     octal.unwrap_or_default()
                 ))
             }
-            _ => Err("which is no IPv4 address, expected four numbers from 0 to 255, or a DNS name".into()),
+            _ => Err("which is not an IPv4 address, expected four numbers from 0 to 255, or a DNS name".into()),
         };
     }
     let is_good = |label: &&str| {
@@ -152,7 +153,7 @@ fn name(name: String) -> Result<String, String> {
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
     };
     if name.len() > NAME_BYTES_MAX || !labels.iter().all(is_good) {
-        return Err("expected a DNS name or an IP address: words of a-z 0-9 - with dots between them".into());
+        return Err("expected a DNS name or an IP address: words of a-z 0-9 - separated by dots".into());
     }
     Ok(name)
 }
@@ -190,13 +191,13 @@ mod tests {
             ("*.example.org", "a pattern"),
             ("0.0.0.0", "all addresses of a host"),
             ("::", "all addresses of a host"),
-            ("255.255.255.255", "many hosts"),
+            ("255.255.255.255", "multicast or broadcast"),
             ("10.0.0.256", "four numbers from 0 to 255"),
             ("10.0.1", "four numbers from 0 to 255"),
             ("010.0.0.1", "expected 10.0.0.1 or 8.0.0.1"),
-            ("fe80::1%eth0", "on one host alone"),
-            ("fd00::g", "no IPv6 address"),
-            ("büro.example.org", "'ü' in it"),
+            ("fe80::1%eth0", "valid only on one host"),
+            ("fd00::g", "not an IPv6 address"),
+            ("büro.example.org", "non-ASCII character 'ü'"),
             ("-a.example.org", "words of a-z"),
             ("a..b", "words of a-z"),
         ] {

@@ -143,7 +143,7 @@ impl Decoder {
         let is_open = pairs.last().is_some_and(|pair| (0xd800..0xdc00).contains(&unit(pair)));
         let (whole, open) = pairs.split_at(pairs.len() - usize::from(is_open));
         for character in char::decode_utf16(whole.iter().map(unit)) {
-            let character = character.map_err(|_| NotText::Utf16("with a character that is none"))?;
+            let character = character.map_err(|_| NotText::Utf16("with an invalid character"))?;
             out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
         self.held = [open.as_flattened(), half].concat();

@@ -133,7 +133,7 @@ pub async fn read<E: Env>(env: &E, dir: &Path, owner: FileOwner) -> Result<Optio
     let file = env.disk().open(path, OpenMode::Read).await.map_err(io_at("open", path))?;
     let length = file.len().await.map_err(io_at("measure", path))?;
     let bytes = file.read_at(0, length as usize).await.map_err(io_at("read", path))?;
-    let damaged = |found: String| Damage::new(path, 0, found, format!("a whole checkpoint of {}", owner.group));
+    let damaged = |found: String| Damage::new(path, 0, found, format!("a complete checkpoint of {}", owner.group));
     parse(owner, bytes).map(Some).map_err(|found| damaged(found).into())
 }
 
@@ -154,9 +154,9 @@ fn parse(owner: FileOwner, mut bytes: Bytes) -> Result<CheckpointFile, String> {
     let head = (head <= bytes.len()).then(|| bytes.split_to(head)).ok_or_else(short)?;
     let head = peer::CheckpointHead::decode(head).map_err(|error| error.to_string())?;
     if head.cluster_id[..] != owner.cluster.0 || head.group != owner.group.0 {
-        return Err(format!("a checkpoint of group {} of another cluster or group", head.group));
+        return Err(format!("a checkpoint that belongs to another cluster or group (group {})", head.group));
     }
-    let marker = head.marker.ok_or("a head without a marker")?;
+    let marker = head.marker.ok_or("a header without a marker")?;
     let marker = Marker::from_message(&marker).map_err(|error| error.to_string())?;
     let base = decode_hash(&head.base, "checkpoint before").map_err(|error| error.to_string())?;
     Ok(CheckpointFile { tree: head.tree, base, marker, rows: parse_rows(bytes).ok_or_else(short)? })

@@ -50,13 +50,13 @@ impl<E: Env> Home<E> {
     /// The reason why the tree must not even be opened, if there is one.
     async fn refusal(&self) -> Result<Option<String>, StoreError> {
         if self.is_set(DISOWNED).await? {
-            return Ok(Some("most nodes have another state".into()));
+            return Ok(Some("its state differs from that of most nodes".into()));
         }
         if self.is_set(DAMAGED).await? {
             return Ok(Some("it returned wrong data when it was last used".into()));
         }
         let opening = self.is_set(OPENING).await?;
-        Ok(opening.then(|| "the previous start did not get through opening it".into()))
+        Ok(opening.then(|| "the previous start ended while opening it".into()))
     }
 
     async fn open_existing(&self) -> Result<Opened<E>, StoreError> {
@@ -92,7 +92,7 @@ impl<E: Env> Home<E> {
             let changed = file.rows.into_iter();
             self.put(&tree, changed, &file.marker).await.or_else(discard)?;
         } else if found != newest {
-            return discard("its marker is neither of the newest checkpoint nor of the one before");
+            return discard("its marker matches neither the newest checkpoint nor the previous one");
         }
         let current = Current { number: file.tree, tree, marker: file.marker };
         if current.marker.sum.bytes <= self.config.check_bytes {

@@ -52,9 +52,9 @@ impl Fields {
         let damaged = |found: &str| IdentityError::Damaged {
             file: file.to_path_buf(),
             found: found.to_owned(),
-            expected: "an unaltered file of unibus",
+            expected: "an unaltered file written by unibus",
         };
-        let text = std::str::from_utf8(bytes).map_err(|_| damaged("bytes that are no text"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| damaged("bytes that are not text"))?;
         let first = text.lines().next().unwrap_or_default();
         let version = first.strip_prefix(what).and_then(|rest| rest.trim().parse::<u32>().ok());
         let version = version.ok_or_else(|| damaged("no header"))?;

@@ -87,7 +87,7 @@ impl<E: Env> Delays<E> {
             usual.punctual = now::<E>();
             return None;
         }
-        (usual.received.rate(late) < BUSY_BYTES).then(|| format!("it came {} ms late", late.as_millis()))
+        (usual.received.rate(late) < BUSY_BYTES).then(|| format!("the message arrived {} ms late", late.as_millis()))
     }
 
     /// True if requests of `peer` have recently arrived in time. Its late entries have then only waited behind other

@@ -53,7 +53,7 @@ pub(super) async fn send<E: Env>(
         }
         waiting.insert(group, (append, answer));
     }
-    answered.await.map_err(|_| "the heartbeat has no answer")?
+    answered.await.map_err(|_| "the heartbeat was not answered")?
 }
 
 impl<E: Env> Outbox<E> {

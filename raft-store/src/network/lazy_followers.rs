@@ -21,7 +21,7 @@ use crate::watched::WatchReceiverOf;
 /// Time for which entries are collected for a follower that is not needed.
 pub(super) const LINGER: Duration = Duration::from_millis(10);
 /// The reason for sending nothing to a follower that could be reached.
-pub(super) const SILENT: &str = "this leader keeps silent, so that another one is elected";
+pub(super) const SILENT: &str = "this leader has stopped sending so that another node gets elected";
 /// Bytes of entries from which on a follower gets the next ones at once: it has enough to do, and must not
 /// fall behind.
 const LINGER_BYTES_MAX: usize = 128 << 10;

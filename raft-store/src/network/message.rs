@@ -241,7 +241,7 @@ pub fn decode_transfer_response<E: Env>(
 }
 
 fn other(expected: &str) -> String {
-    format!("a response of another kind, expected one to {expected}")
+    format!("a response of an unexpected type, expected a response to {expected}")
 }
 
 #[cfg(test)]

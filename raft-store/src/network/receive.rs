@@ -100,7 +100,7 @@ async fn stage_and_receive<E: Env>(
     let staging = staging.map_err(text)?.map_err(text)?;
     let (missing, tree) = (staging.missing_bytes().await.map_err(text)?, tree_bytes(staging.data()));
     let above = space.marks().reserve_bytes.saturating_add(tree);
-    space.check("a snapshot and its tables above the reserve", missing.saturating_add(above)).await?;
+    space.check("a snapshot and its tables, in addition to the reserve", missing.saturating_add(above)).await?;
     let data = Box::pin(receive(replica, &staging, sender, space)).await?;
     // The rows become a tree before the snapshot counts, and Raft ends if that fails. So the space for it
     // must be there before Raft hears of the snapshot.

@@ -179,7 +179,7 @@ async fn read_requests<E: Env>(
                 let (is_silent, sent_ms) = (append.silent, append.sent_ms);
                 Ok((is_silent, sent_ms, decode_append::<E>(append).map_err(malformed)?))
             }
-            _ => Err(malformed("a request on an append stream that is no append")),
+            _ => Err(malformed("an append stream carried a request that is not an append")),
         });
         match request {
             Ok((is_silent, sent_ms, request)) => {

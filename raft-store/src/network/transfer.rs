@@ -42,7 +42,7 @@ pub async fn send<E: Env>(
             Some(Request::Busy(_)) => {}
             Some(Request::Answer(answer)) => match response(answer)? {
                 Response::Snapshot(vote) => return Ok(decode_vote(&vote)),
-                _ => return Err("a response of another kind, expected one to a snapshot".into()),
+                _ => return Err("a response of an unexpected type, expected a response to a snapshot".into()),
             },
             None => return Err("an empty request on a snapshot stream".into()),
         }
@@ -88,11 +88,11 @@ async fn send_file<E: Env>(
     if let Some((entry, _)) = data.segments.get(want.file as usize) {
         segments.suspect(entry.id);
     }
-    Err(format!("{} is damaged here", path.display()))
+    Err(format!("{} is damaged on this node", path.display()))
 }
 
 async fn next_request<E: Env>(rx: &mut <E::Net as Net>::Rx) -> Result<Option<Request>, String> {
-    let frame = timeout::<E, _>(PROGRESS, rx.recv()).await.ok_or("the receiver says nothing")?;
+    let frame = timeout::<E, _>(PROGRESS, rx.recv()).await.ok_or("the receiver does not respond")?;
     frame.and_then(decode::<peer::SnapshotRequest>).map(|frame| frame.request).map_err(|e| e.to_string())
 }
 

@@ -22,7 +22,7 @@ impl<E: Env> Repair<E> {
         }
         tracing::warn!(entries, "the log is damaged: the payloads are fetched from the other nodes");
         self.early(self.mend_log()).await?;
-        tracing::info!(entries, "the log is whole again");
+        tracing::info!(entries, "the log has been repaired");
         Ok(())
     }
 
@@ -56,7 +56,7 @@ impl<E: Env> Repair<E> {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(peer = %peer.node, %error, "does not answer any more requests for damaged data");
+                    tracing::debug!(peer = %peer.node, %error, "the peer no longer answers repair requests");
                     return Ok(false);
                 }
             }
@@ -68,7 +68,7 @@ impl<E: Env> Repair<E> {
     /// refused when it is opened, or gets its state from another node.
     async fn go_on_after(&self, lost: &Lost) -> io::Result<()> {
         let Lost { group, log_id, .. } = lost;
-        tracing::warn!(%group, entry = %log_id, "no other node has this entry in its log: the log begins after it");
+        tracing::warn!(%group, entry = %log_id, "no other node has this damaged entry; the log now begins after it");
         let log = self.local.wal.group(*group);
         log.purge(*log_id)?;
         log.barrier().await

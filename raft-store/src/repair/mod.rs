@@ -83,8 +83,8 @@ impl<E: Env> Repair<E> {
         if round.is_multiple_of(SAY_EVERY) {
             tracing::warn!(
                 missing,
-                "damaged here, and no node that answers has an intact copy; they are asked again. If the nodes that have \
-                 one are gone for good, put a new node in this one's place: `unibusctl node replace`"
+                "data on this node is damaged, and no reachable node has an intact copy; this node keeps asking. If \
+                 the nodes that have a copy are permanently lost, replace this node with `unibusctl node replace`"
             );
         }
         sleep::<E>(RETRY).await;
@@ -105,10 +105,12 @@ impl<E: Env> Repair<E> {
             let Ok((peer, duplex)) = self.env.net().accept().await else { return std::future::pending().await };
             let (identity, local, known) = (self.identity, self.local.clone(), self.peers.contains(&peer));
             spawn::<E>(async move {
-                let check = |_: DirectoryId, purpose: &Purpose| match purpose {
-                    Purpose::Repair(_) if known => Ok(()),
-                    _ => Err("starting: this node fetches what is damaged on its disk".to_owned()),
-                };
+                let check =
+                    |_: DirectoryId, purpose: &Purpose| match purpose {
+                        Purpose::Repair(_) if known => Ok(()),
+                        _ => Err("starting: this node is fetching intact copies of damaged data from the other nodes"
+                            .to_owned()),
+                    };
                 if let Ok(accepted) = accept_stream::<E>(&identity, peer, duplex, check).await {
                     local.serve(accepted.duplex).await.ok();
                 }

@@ -31,11 +31,11 @@ impl<E: Env> Repair<E> {
         loop {
             let (mut peers, all) = self.reach().await;
             if let Some(blocks) = self.mend_segment(group, entry, &mut peers).await? {
-                tracing::info!(%group, segment = entry.id, blocks, "a damaged segment is whole again");
+                tracing::info!(%group, segment = entry.id, blocks, "a damaged segment has been repaired");
                 return Ok(true);
             }
             if all {
-                tracing::error!(what, "damaged, and no other node has what is missing");
+                tracing::error!(what, "data is damaged, and no other node has an intact copy of the missing part");
                 return Ok(false);
             }
             self.wait(round, &what).await;

@@ -153,14 +153,14 @@ impl<E: Env> Replica<E> {
     /// `others_agree`, or else rebuilds it from local data.
     pub(crate) async fn distrust(&self, why: String, others_agree: bool) {
         if others_agree && let Err(error) = self.checkpoints.disown().await {
-            tracing::error!(group = %self.owner.group, %error, "the state that differs is not marked");
+            tracing::error!(group = %self.owner.group, %error, "could not mark the diverged state for rebuilding");
         }
         self.damage.report(why);
     }
 
     async fn condemn(&self) {
         if let Err(error) = self.checkpoints.condemn().await {
-            tracing::error!(group = %self.owner.group, %error, "the damaged tables are not marked");
+            tracing::error!(group = %self.owner.group, %error, "could not mark the damaged tables for rebuilding");
         }
     }
 
@@ -222,7 +222,9 @@ impl FrozenTree {
         }
         page.iter().for_each(|(key, value)| found.add(key, value));
         if page.len() < limit && *found != self.expected {
-            return Err(self.failed(format!("its rows come to {found:?}, its marker says {:?}", self.expected)));
+            return Err(
+                self.failed(format!("its rows add up to {found:?}, but its marker records {:?}", self.expected))
+            );
         }
         Ok(page)
     }

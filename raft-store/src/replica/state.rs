@@ -66,7 +66,9 @@ impl State {
         let entry = unibus_machine::Entry { group, index: log_id.index, term: log_id.leader_id.term };
         // A panic is a bug in the rules. It must stop this replica instead of leaving an entry half applied.
         let applied = catch_unwind(AssertUnwindSafe(|| self.machine.apply(entry, proposal)));
-        let applied = applied.map_err(|_| "the machine panicked; this is a bug, keep the directory".to_string())?;
+        let applied = applied.map_err(|_| {
+            "the state machine panicked; this is a bug, so keep the data directory for analysis".to_string()
+        })?;
         Ok((ProposalReply(applied.reply), applied.events))
     }
 }

@@ -166,7 +166,12 @@ impl Ledger {
     pub fn cut(&mut self, segment: u64) -> Result<SegmentEntry, String> {
         let mut open = match self.open.take() {
             Some(open) if open.id == segment => open,
-            other => return Err(format!("segment {segment} is to be sealed, open is {:?}", other.map(|open| open.id))),
+            other => {
+                return Err(format!(
+                    "cannot seal segment {segment}: the open segment is {:?}",
+                    other.map(|open| open.id)
+                ));
+            }
         };
         let data_bytes = open.length();
         let (summary, footer) = footer::encode(self.owner, segment, data_bytes, &open.rooms, &open.hasher.blocks());
@@ -192,9 +197,9 @@ impl Ledger {
     fn open_segment(&mut self, segment: u64) -> Result<(), String> {
         match &self.open {
             Some(open) if open.id == segment => Ok(()),
-            Some(open) => Err(format!("segment {segment} is to be appended to, open is {}", open.id)),
+            Some(open) => Err(format!("cannot append to segment {segment}: the open segment is {}", open.id)),
             None if self.sealed.last_key_value().is_some_and(|(last, _)| *last >= segment) => {
-                Err(format!("segment {segment} is to be appended to, but it is sealed"))
+                Err(format!("cannot append to segment {segment}: it is sealed"))
             }
             None => {
                 let mut open = OpenSegment::new(segment);

@@ -98,7 +98,7 @@ async fn load_open<E: Env>(
         }
     }
     if open.entry(false) != *entry {
-        return Err(Damage::new(path, 0, "bytes with another hash", "the hash in the snapshot's manifest").into());
+        return Err(Damage::new(path, 0, "content with a different hash", "the hash in the snapshot's manifest").into());
     }
     ledger.adopt_open(open);
     Ok(())

@@ -52,7 +52,7 @@ pub struct SegmentEntry {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimelineError {
     /// The sequence is not on the timeline.
-    #[error("position outside the timeline: it reaches from {floor} to {head}")]
+    #[error("the position is outside the timeline, which reaches from {floor} to {head}")]
     OutOfRange {
         /// The oldest sequence.
         floor: Sequence,

@@ -155,7 +155,7 @@ impl<E: Env> Segments<E> {
         self.suspect(segment);
         let path = segment_path(self.dir(), segment);
         TimelineError::Corrupt(format!(
-            "{} is damaged at byte {offset}: found {found}; it is not served, read from another node",
+            "{} is damaged at byte {offset}: found {found}; the damaged data is not served, so read from another node",
             path.display()
         ))
     }

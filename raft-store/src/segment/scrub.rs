@@ -93,7 +93,7 @@ fn first_difference(expected: &[[u8; 32]], found: &[[u8; 32]], data_bytes: u64) 
     // In the file, the footer continues in the last block of the records.
     let whole = (data_bytes / BLOCK_BYTES) as usize;
     match expected.iter().zip(found).take(whole).position(|(expected, found)| expected != found) {
-        Some(block) => format!("the 64 KiB from byte {} have another hash", block as u64 * BLOCK_BYTES),
-        None => format!("the bytes from {} on have another hash", whole as u64 * BLOCK_BYTES),
+        Some(block) => format!("the 64 KiB starting at byte {} do not match their hash", block as u64 * BLOCK_BYTES),
+        None => format!("the bytes starting at byte {} do not match their hash", whole as u64 * BLOCK_BYTES),
     }
 }

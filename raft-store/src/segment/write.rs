@@ -56,7 +56,9 @@ impl Written {
     }
 
     fn fail(&mut self, segment: u64, error: &io::Error) {
-        let failed = format!("sync of segment {segment} failed: {error}; it is never retried, the node must stop");
+        let failed = format!(
+            "sync of segment {segment} failed: {error}; a failed sync cannot be retried safely, so the node must stop"
+        );
         if let Some(faults) = &self.faults {
             faults.report(failed.clone());
         }

@@ -108,8 +108,8 @@ impl<E: Env> Opening<'_, E> {
         }
         let index = based.as_ref().and_then(|(manifest, _)| manifest.index());
         if index < purged {
-            let found = format!("snapshots up to index {index:?} while the log begins after {:?}", purged);
-            let missing = Damage::new(self.dir, 0, found, "a snapshot at or above the log's beginning");
+            let found = format!("snapshots only up to index {index:?}, while the log begins after {:?}", purged);
+            let missing = Damage::new(self.dir, 0, found, "a snapshot that reaches the beginning of the log");
             return Err(damage.unwrap_or(missing).into());
         }
         if kept.last().is_some_and(|newest| newest.index() < purged) {

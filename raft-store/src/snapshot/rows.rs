@@ -202,7 +202,9 @@ impl<F: DiskFile> Reading<F> {
                 let whole = self.rest.is_empty() && self.rows == self.expected.rows;
                 return match whole && self.hasher.sum() == self.expected.sum {
                     true => Ok(None),
-                    false => Err(self.damaged("rows with another hash".into(), "those of the manifest").into()),
+                    false => {
+                        Err(self.damaged("rows with a different hash".into(), "the rows listed in the manifest").into())
+                    }
                 };
             }
             self.more().await?;

@@ -257,7 +257,7 @@ impl<E: Env> StagedFile<E> {
     pub async fn finish(self) -> Result<(), StoreError> {
         if self.hasher.sum() != self.expected {
             self.env.disk().remove_file(&self.part).await.map_err(io_at("remove", &self.part))?;
-            return Err(Damage::new(&self.path, 0, "bytes with another hash", "the hash in the manifest").into());
+            return Err(Damage::new(&self.path, 0, "content with a different hash", "the hash in the manifest").into());
         }
         self.file.set_len(self.expected.length).await.map_err(io_at("cut", &self.part))?;
         self.file.sync_data().await.map_err(io_at("sync", &self.part))?;
@@ -288,7 +288,7 @@ pub(super) async fn commit<E: Env>(
     let decided = staged.join(COMMIT);
     let (_, _, found) = manifest::read(env, &staged.join(MANIFEST), owner).await?;
     if found != encoded {
-        return Err(Damage::new(&staged, 0, "another snapshot", "the one that is to be installed").into());
+        return Err(Damage::new(&staged, 0, "another snapshot", "the snapshot that is being installed").into());
     }
     env.disk().rename(&staged.join(MANIFEST), &decided).await.map_err(io_at("rename", &decided))?;
     env.disk().sync_dir(&staged).await.map_err(io_at("sync", &staged))?;

@@ -73,7 +73,7 @@ pub(super) async fn mend<E: Env>(group: Group<E>, repair: Arc<Repair<E>>, mut st
                 match repair.segment(group.id(), &entry).await {
                     Ok(true) => segments.mended(entry.id),
                     Ok(false) => {}
-                    Err(error) => tracing::error!(%error, "a damaged segment is not mended"),
+                    Err(error) => tracing::error!(%error, "a damaged segment could not be repaired"),
                 }
             }
             if damage.changed().await.is_err() {

@@ -90,7 +90,7 @@ fn look_for_spare<E: Env>(group: &Group<E>, is_full: bool, since: &mut BTreeMap<
     if is_full {
         replica.snapshots.forget_sent();
     }
-    tracing::debug!(group = %group.id(), bytes, "a snapshot is due: others hold dropped segments");
+    tracing::debug!(group = %group.id(), bytes, "a snapshot is due: older ones still hold dropped segments");
     replica.ask_snapshot();
 }
 
@@ -144,7 +144,7 @@ impl<E: Env> LogTrimmer<E> {
         for group in groups {
             if group.is_leader() && self.seen.get(&group.id()) == Some(&group.applied_index()) {
                 let proposed = timeout::<E, _>(PATIENCE, group.propose(nothing().encode_to_vec().into())).await;
-                tracing::debug!(group = %group.id(), ?proposed, "idle group moved on, to purge its log");
+                tracing::debug!(group = %group.id(), ?proposed, "wrote an empty entry to purge an idle log");
             }
             self.seen.insert(group.id(), group.applied_index());
             group.0.replica.ask_snapshot();

@@ -102,7 +102,7 @@ impl<E: Env> Witness<E> {
     fn bar(&self, why: Barred) {
         self.barred.update(|barred| {
             if barred.is_none() {
-                tracing::error!(%why, "this node takes no part");
+                tracing::error!(%why, "this node stays out of the cluster");
                 *barred = Some(why);
             }
         });
@@ -149,7 +149,9 @@ impl<E: Env> Witness<E> {
         loop {
             match self.ask(peer, 0, (0..self.groups).collect()).await {
                 Ok(answer) => return answer,
-                Err(why) => tracing::debug!(%peer, why, "has not answered yet what it knows of this node's log"),
+                Err(why) => {
+                    tracing::debug!(%peer, why, "the peer has not yet reported what it knows about this node's log")
+                }
             }
             sleep::<E>(RETRY).await;
         }
@@ -168,7 +170,7 @@ impl<E: Env> Witness<E> {
             Some(async move { log.save_vote(Vote::new(term, self.identity.node)).await })
         });
         for error in futures::future::join_all(saved).await.into_iter().filter_map(Result::err) {
-            tracing::warn!(%error, "a vote is not saved");
+            tracing::warn!(%error, "a vote could not be saved");
         }
     }
 
@@ -180,7 +182,8 @@ impl<E: Env> Witness<E> {
             spawn::<E>(async move {
                 let check = |_: DirectoryId, purpose: &Purpose| match purpose {
                     Purpose::Logs(_) => Ok(()),
-                    _ => Err("starting: this node asks the others what they know of its log".to_owned()),
+                    _ => Err("starting: this node is asking the other nodes whether its data directory is an old copy"
+                        .to_owned()),
                 };
                 if let Ok(accepted) = accept_stream::<E>(&this.identity, peer, duplex, check).await {
                     this.serve(peer, accepted.duplex, |_| Followed::default()).await.ok();
@@ -201,7 +204,8 @@ impl<E: Env> Witness<E> {
             self.bar(why);
         } else {
             // Other nodes rely on this one by now: if it stopped, the rest might have no majority.
-            tracing::warn!(%why, "detected only after this node had taken part; compare the nodes with `unibusctl verify`");
+            tracing::warn!(%why, "this problem was detected only after this node had rejoined the cluster; compare \
+                                  the nodes with `unibusctl verify`");
         }
     }
 
@@ -216,19 +220,19 @@ impl<E: Env> Witness<E> {
         self.meet(peer, &answer, false);
         let Some(theirs) = answer.logs.first().filter(|log| log.group == group.id.0) else { return Ok(()) };
         if !has_met && self.has_forgotten(peer, group, theirs) {
-            return Err("this node has an older copy of its directory".into());
+            return Err("this node was started from an older copy of its directory".into());
         }
         // Raft refuses entries under any vote but the newest.
         if kind == StreamKind::Heartbeat || !self.is_followed(peer, group.id, theirs) {
             return Ok(());
         }
         if !theirs.leads {
-            return Err("it does not say that it leads the group".into());
+            return Err("it does not claim to lead the group".into());
         }
         if let Some(from) = self.parts_from(peer, group.id, committed, theirs) {
             let last = group.log.state().last.map_or(from, |last| last.index);
             self.bar(self.conflict(peer, (group.id, (from, last))).await);
-            return Err("its log contradicts what is committed here".into());
+            return Err("its log contradicts the entries committed on this node".into());
         }
         if kind == StreamKind::Snapshot {
             // The entries between the two logs will never reach this node.
@@ -306,7 +310,7 @@ impl<E: Env> Witness<E> {
             };
             asked.await.map_err(|error| error.to_string())
         };
-        let silent = || format!("node {peer} did not answer within {ASK_PATIENCE:?} what it knows of the logs");
+        let silent = || format!("node {peer} did not answer a query about the logs within {ASK_PATIENCE:?}");
         peer_timeout(&self.env, peer, ASK_PATIENCE, asking).await.ok_or_else(silent)?
     }
 

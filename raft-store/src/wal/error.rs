@@ -10,9 +10,9 @@ use super::recover::Damage;
 pub enum WalError {
     /// There is no WAL in the directory.
     #[error(
-        "open WAL: {dir} holds no .wal file, but this node has one: its log and votes are gone, and it must not vote \
-         again under its id: put a new node in its place, the others go on while they are a majority: `unibus-node \
-         plan --add`, then `unibusctl node replace`"
+        "open WAL: {dir} holds no .wal file, although this node had a log. Its log and votes are gone, so it must not \
+         vote again under its id. Replace it with `unibus-node plan --add`, then `unibusctl node replace`; the other \
+         nodes keep working as long as they are a majority"
     )]
     Missing {
         /// The directory.
@@ -27,8 +27,8 @@ pub enum WalError {
     /// Acknowledged data is damaged on disk.
     #[error(
         "open WAL: {dir}/{damage}. Acknowledged data is damaged, so this node must not vote again under its id; the \
-         other nodes have the data. Keep the directory for analysis and put a new node in its place, the others go \
-         on while they are a majority: `unibus-node plan --add`, then `unibusctl node replace`"
+         other nodes have the data. Keep the directory for analysis and replace the node with `unibus-node plan \
+         --add`, then `unibusctl node replace`; the other nodes keep working as long as they are a majority"
     )]
     Damaged {
         /// The directory.

@@ -212,7 +212,9 @@ pub(super) fn start_pool<E: Env>(
     spawn::<E>(async move {
         loop {
             if let Err(error) = fill_pool(&shared, &spares, &taken).await {
-                tracing::warn!("prepare a spare WAL file: {error}; the next file will only be allocated");
+                tracing::warn!(
+                    "prepare a spare WAL file: {error}; the next file will be allocated without being zero-filled"
+                );
             }
             if taken.recv().await.is_none() {
                 return;

@@ -315,7 +315,7 @@ fn decode_row(bytes: &[u8]) -> Result<Row, NoFrame> {
     put_row(&mut again, &row);
     match again == bytes {
         true => Ok(row),
-        false => Err(NoFrame::Malformed(format!("record of kind {kind} with bytes where it has none"))),
+        false => Err(NoFrame::Malformed(format!("record of kind {kind} has a payload, although this kind takes none"))),
     }
 }
 

@@ -89,7 +89,7 @@ impl<E: Env> Wal<E> {
         let Recovered { ledger, indexes, end, torn_tail, lost, .. } = recovered;
         if torn_tail {
             let file = file_name(end.tag.generation);
-            tracing::info!("WAL {file}: dropped an unfinished round at byte {}", end.last_frame.1);
+            tracing::info!("WAL {file}: dropped an unfinished write at byte {}", end.last_frame.1);
         }
         let file = files.last_key_value().map(|(_, file)| file.clone());
         let file = file.ok_or_else(|| WalError::Missing { dir: dir.into() })?;
@@ -217,7 +217,7 @@ async fn recover<E: Env>(
     file.write_at_sync(start, vec![frame]).await.map_err(WalError::io("sync WAL", &path))?;
     for Corrected { generation, offset, head } in &recovered.corrected {
         tracing::warn!(
-            "WAL {} at byte {offset}: one bit of a frame's head was wrong, corrected",
+            "WAL {} at byte {offset}: corrected one flipped bit in a frame's header",
             file_name(*generation)
         );
         overwrite(&files[generation], *offset, head).await.map_err(WalError::io("correct WAL", &path))?;

@@ -76,7 +76,7 @@ fn check(group: GroupId, index: u64, place: &WalOffset, payload: &[u8]) -> io::R
     let file = file_name(*generation);
     let what = format!(
         "read WAL: {file} at byte {offset}: entry {index} of group {group}: checksum {crc:#010x}, computed \
-         {computed:#010x}; this node stops: started again, it fetches the entry from another one"
+         {computed:#010x}; this node stops; start it again, and it will fetch the entry from another node"
     );
     Err(io::Error::new(io::ErrorKind::InvalidData, what))
 }

@@ -206,7 +206,7 @@ impl Replay {
             return Err(Damage { file, offset: self.stop.offset, what });
         }
         if !restated.same_groups(&self.ledger) {
-            let what = "the start of the next file states another vote or log end than the records up to here";
+            let what = "the next file begins with a vote or log end that contradicts the records before it";
             return Err(Damage { file, offset: self.stop.offset, what: what.into() });
         }
         Ok(())
@@ -301,7 +301,10 @@ impl Replay {
             return Err(Damage { file, offset, what });
         }
         if self.watermark >= expected {
-            let what = format!("frame {expected} is damaged ({why}), but was synced: watermark {}", self.watermark);
+            let what = format!(
+                "frame {expected} is damaged ({why}), although it had been synced (watermark {})",
+                self.watermark
+            );
             return Err(Damage { file, offset, what });
         }
         let purged = |group| self.ledger.group(group).purged.map(|id| id.index);

@@ -203,7 +203,7 @@ impl<E: Env> Writer<E> {
                 Err(error) if is_full(&error) && !self.shared.gives_up.load(Ordering::Acquire) => {
                     let why = format!("{} has no space for a new file of the log: {error}", self.shared.dir.display());
                     if self.shared.stalled().is_none() {
-                        tracing::warn!("{why}; trying again; nothing is acknowledged meanwhile");
+                        tracing::warn!("{why}; trying again, and nothing is acknowledged until the write succeeds");
                     }
                     self.shared.stall(Some(why));
                     sleep::<E>(FULL_RETRY).await;

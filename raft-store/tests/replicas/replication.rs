@@ -329,10 +329,10 @@ async fn a_node_keeps_the_settings_that_its_replicas_were_made_with() {
     let made_with = lab.config.clone();
     lab.config.segment_bytes *= 2;
     let why = lab.try_start(2).await.expect_err("another size");
-    assert!(why.contains("written with store.segment_bytes = 16384, the node is started with 32768"), "{why}");
+    assert!(why.contains("written with store.segment_bytes = 16384, but the node was started with 32768"), "{why}");
     lab.config = StoreConfig { groups: 3, ..made_with.clone() };
     let why = lab.try_start(2).await.expect_err("another number");
-    assert!(why.contains("written with cluster.shards = 1, the node is started with 2"), "{why}");
+    assert!(why.contains("written with cluster.shards = 1, but the node was started with 2"), "{why}");
     lab.config = made_with;
     lab.start(2).await;
 }

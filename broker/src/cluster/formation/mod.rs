@@ -45,10 +45,10 @@ pub enum FormationError {
     Identity(#[from] IdentityError),
     /// The directory is not the one that the cluster knows.
     #[error(
-        "data directory {}: node {formed_by} belongs to a formed cluster in which node {node} has another directory; \
-         this one is new or was wiped, and must not vote under the old id: put the lost directory back, or create \
-         a new node with `unibus-node plan --add` and run `unibusctl node replace {node} --with NEW`; the others go \
-         on while they are a majority",
+        "data directory {}: this directory is new or was wiped. Node {formed_by} belongs to a formed cluster in which \
+         node {node} has another directory, so this node must not vote under the old id. Put the lost directory back, \
+         or create a new node with `unibus-node plan --add` and run `unibusctl node replace {node} --with NEW`. The \
+         other nodes keep working as long as they are a majority",
         path.display()
     )]
     NotOurs {
@@ -67,7 +67,7 @@ pub enum FormationError {
     )]
     OtherPlan(PathBuf),
     /// The cluster refuses to admit the node.
-    #[error("node {node} asked to be taken in, node {by} refused: {why}")]
+    #[error("node {node} asked to join the cluster, but node {by} refused: {why}")]
     Refused {
         /// This node.
         node: NodeId,
@@ -107,7 +107,7 @@ impl<E: Env> Formation<E> {
             return Err(FormationError::OtherPlan(dir));
         }
         let formed = promise.as_ref().is_some_and(|promise| promise.formed.is_some());
-        let others = if join { "an answer of the cluster's members" } else { "the other nodes of the plan" };
+        let others = if join { "an answer from the cluster's members" } else { "the other nodes of the plan" };
         let waiting_for = (!formed).then(|| others.to_owned());
         Ok(Self {
             env,
@@ -207,7 +207,7 @@ impl<E: Env> Formation<E> {
         while !registered(shards) {
             match self.promise() {
                 None => {
-                    self.wait_for(Some(format!("{initializer} to ask for this node's promise{refused}")));
+                    self.wait_for(Some(format!("{initializer} to invite this node to form the cluster{refused}")));
                     let said = self.refuse_if_formed().await?;
                     refused = said.map_or_else(String::new, |why| format!(", but {why}"));
                 }
@@ -216,9 +216,9 @@ impl<E: Env> Formation<E> {
                     self.initialize(groups, &members).await;
                     self.register(shards, &members).await;
                 }
-                Some(_) => {
-                    self.wait_for(Some(format!("{initializer} to form the cluster, for which it needs all nodes")))
-                }
+                Some(_) => self.wait_for(Some(format!(
+                    "{initializer} to form the cluster, which requires all nodes to be running"
+                ))),
             }
             sleep::<E>(PAUSE).await;
         }
@@ -311,7 +311,7 @@ impl<E: Env> Formation<E> {
         if *waiting_for != what {
             match &what {
                 Some(what) => tracing::info!("waiting for {what}"),
-                None => tracing::info!(cluster = %self.plan.cluster, "this node belongs to its cluster"),
+                None => tracing::info!(cluster = %self.plan.cluster, "this node is now a member of its cluster"),
             }
             *waiting_for = what;
         }
@@ -369,6 +369,6 @@ fn read_promise(answer: &FormationResponse) -> Result<Said, String> {
         State::Promised => DirectoryId::from_bytes(&answer.directory_id).map(Said::Promised).map_err(|e| e.to_string()),
         State::Formed => Ok(Said::Formed),
         State::Refused => Ok(Said::Refused(answer.message.clone())),
-        State::Unspecified => Err("it answered in a way that this version does not know".into()),
+        State::Unspecified => Err("the node sent a response that this version does not understand".into()),
     }
 }

@@ -20,21 +20,23 @@ impl<E: Env> Formation<E> {
         purpose: &Purpose,
         known: Option<bool>,
     ) -> Result<(), String> {
-        let other = |expected: &str| Err(format!("directory: node {peer} has {directory}, expected {expected}"));
+        let other = |expected: &str| {
+            Err(format!("directory: node {peer} uses the data directory with id {directory}, expected {expected}"))
+        };
         match (purpose, known, self.promise()) {
             (Purpose::Formation(_) | Purpose::Join(_), ..) | (_, Some(true), _) => Ok(()),
             (.., None, _) if !self.join && self.plan.node(peer).is_none() => {
-                Err(format!("unknown: node {peer} is not in the plan by which this cluster forms"))
+                Err(format!("unknown: node {peer} is not in the plan of this cluster"))
             }
             // A joining node has promised its disk to the cluster that admits it; the leaders name this directory.
             (.., Some(_)) if self.join => Ok(()),
-            (_, Some(false), _) => other("the one in the membership, which is on another disk"),
+            (_, Some(false), _) => other("the directory recorded in the membership, which is on another disk"),
             // The initializer records the members before any group exists.
             (.., None, Some(promise)) if self.initializes() && promise.formed.is_none() => {
                 Err("forming: the cluster is not initialized yet".into())
             }
             (.., None, Some(promise)) if peer == self.plan.initializer() && promise.initializer != directory => {
-                other(&format!("{}, which this node has agreed to form", promise.initializer))
+                other(&format!("{}, with which this node agreed to form the cluster", promise.initializer))
             }
             (.., None, Some(_)) => Ok(()),
             (.., None, None) => Err("blank: this node has not agreed to form a cluster yet".into()),
@@ -48,7 +50,7 @@ impl<E: Env> Formation<E> {
             let response = match self.answer(peer, &request).await {
                 Ok(response) => response,
                 Err(error) => {
-                    tracing::error!(%peer, %error, "promise this node to a cluster");
+                    tracing::error!(%peer, %error, "agree to form a cluster");
                     return;
                 }
             };
@@ -73,23 +75,29 @@ impl<E: Env> Formation<E> {
         }
         let refused = |why: String| Ok(answer(State::Refused, why));
         if self.join {
-            return refused("it joins an existing cluster".into());
+            return refused("it is configured to join an existing cluster".into());
         }
         if request.plan_hash != self.plan.hash()[..] {
-            return refused("it was started with another plan: give all nodes folders of one plan".into());
+            return refused(
+                "it was started with another plan: the folders of all nodes must come from the same plan".into(),
+            );
         }
         if peer != self.plan.initializer() {
-            return refused(format!("it waits for node {}, which initializes", self.plan.initializer()));
+            return refused(format!(
+                "it is waiting for node {}, which is the node that initializes the cluster",
+                self.plan.initializer()
+            ));
         }
         let Ok(initializer) = DirectoryId::from_bytes(&request.initializer) else {
-            return refused("the request names no directory".into());
+            return refused("the request contains no valid data directory id".into());
         };
         match promise {
             Some(promise) if promise.initializer == initializer => {}
             Some(promise) => {
                 return refused(format!(
-                    "it has agreed to form the cluster with node {peer} with directory {}, not {initializer}: put the lost directory \
-                     back, or empty the directories of all nodes if the cluster never formed",
+                    "it agreed to form the cluster when node {peer} had the data directory with id {}, but that node \
+                     now has {initializer}; put the lost directory back, or empty the directories of all nodes if the \
+                     cluster never formed",
                     promise.initializer
                 ));
             }

@@ -108,7 +108,7 @@ fn to_vote(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<NodeId>) -
         let matched = group.matched.get(&node).copied().unwrap_or(0);
         if matched + LAG_MAX < group.last_index || !alive.contains(&node) {
             let away = if alive.contains(&node) { "" } else { ", and it is not reachable" };
-            let text = format!("node {node} is at entry {matched} of {}{away}", group.last_index);
+            let text = format!("node {node} has only reached entry {matched} of {}{away}", group.last_index);
             waits.get_or_insert(Decision::Wait(text));
             continue;
         }
@@ -131,11 +131,15 @@ fn to_leave(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BT
         }
         let successor = wanted.leaving.get(node).copied().flatten();
         if let Some(successor) = successor.filter(|successor| !voters.contains(successor)) {
-            waits.get_or_insert(Decision::Wait(format!("node {node} stays until node {successor} votes")));
+            waits.get_or_insert(Decision::Wait(format!(
+                "node {node} stays a member until node {successor} has become a voter"
+            )));
             continue;
         }
         if *node == leader && alive.len() > 1 {
-            waits.get_or_insert(Decision::Wait(format!("node {node} still leads it, and hands over first")));
+            waits.get_or_insert(Decision::Wait(format!(
+                "node {node} still leads the group and must hand over the leadership first"
+            )));
             continue;
         }
         return Some(change(&voters, BTreeSet::new(), [*node].into(), alive));
@@ -155,7 +159,7 @@ fn change(
         let live = set.intersection(alive).count();
         if !has_live_majority(set, alive) {
             let text = format!(
-                "only {live} of the voters {} are reachable, {} are needed; start the others",
+                "only {live} of the voters {} are reachable, but {} are needed; start the others",
                 join(set),
                 set.len() / 2 + 1
             );

@@ -81,14 +81,14 @@ const VOTER: NodeState = NodeState::Voter;
 fn a_new_node_learns_then_votes() {
     let rows = [1, 2, 3, 4].map(|id| row(id, VOTER, 0));
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 3, 4]));
-    assert_eq!(told, ["learner 4", "node 4 is at entry 0 of 1000", "+[4] -[]"]);
+    assert_eq!(told, ["learner 4", "node 4 has only reached entry 0 of 1000", "+[4] -[]"]);
 }
 
 #[test]
 fn a_dead_node_leaves_when_its_replacement_votes() {
     let rows = [row(1, VOTER, 0), row(2, VOTER, 0), row(3, NodeState::Removing, 4), row(4, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 4]));
-    assert_eq!(told, ["learner 4", "node 4 is at entry 0 of 1000", "+[4] -[3]"]);
+    assert_eq!(told, ["learner 4", "node 4 has only reached entry 0 of 1000", "+[4] -[3]"]);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn what_a_crash_left_joint_is_ended_first() {
 fn no_change_leaves_a_group_without_a_live_majority() {
     let rows = [row(1, VOTER, 0), row(2, NodeState::Removing, 0), row(3, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2]));
-    assert_eq!(told, ["only 1 of the voters 1, 3 are reachable, 2 are needed; start the others"]);
+    assert_eq!(told, ["only 1 of the voters 1, 3 are reachable, but 2 are needed; start the others"]);
     let rows = [row(1, VOTER, 0), row(2, VOTER, 0), row(3, NodeState::Removing, 0)];
     assert_eq!(story(&rows, group([1, 2, 3]), 1, &ids([1, 2])), ["+[] -[3]"]);
 }
@@ -132,7 +132,7 @@ fn no_change_leaves_a_group_without_a_live_majority() {
 fn who_leads_hands_over_before_it_leaves() {
     let rows = [row(1, NodeState::Removing, 0), row(2, VOTER, 0), row(3, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 3]));
-    assert_eq!(told, ["node 1 still leads it, and hands over first"]);
+    assert_eq!(told, ["node 1 still leads the group and must hand over the leadership first"]);
     assert_eq!(story(&rows, group([1, 2, 3]), 2, &ids([1, 2, 3])), ["+[] -[1]"]);
 }
 

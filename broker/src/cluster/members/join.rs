@@ -55,7 +55,7 @@ impl<E: Env> Members<E> {
             let is_its_own = node.node_id == peer.0 && node.directory_id == directory.0[..];
             let answer = match is_its_own {
                 true => self.answer(peer, node),
-                false => refused("the request names another node or directory than the stream".into()),
+                false => refused("the node id or directory id in the request differs from that of the stream".into()),
             };
             if tx.send(vec![answer.encode_to_vec().into()]).await.is_err() {
                 return;
@@ -69,23 +69,24 @@ impl<E: Env> Members<E> {
         let registry = self.registry();
         let waiting = |message: String| JoinResponse { state: State::Waiting.into(), message, registry: None };
         if registry.version == 0 {
-            return waiting("the cluster that it wants to join has not formed yet".into());
+            return waiting("the cluster that this node wants to join has not formed yet".into());
         }
         match registry.nodes.iter().find(|row| id_of(row) == peer) {
             None => {
                 self.remember(peer, &node);
                 let name = &node.name;
                 waiting(format!(
-                    "an admin to take it in: `unibusctl node add {name}`, or `unibusctl node replace OLD --with {name}`"
+                    "an admin to add this node with `unibusctl node add {name}`, or `unibusctl node replace OLD \
+                     --with {name}`"
                 ))
             }
             Some(row) if matches!(state(row), NodeState::Removed | NodeState::Removing) => {
                 refused(removed_text(peer, row))
             }
             Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => refused(format!(
-                "node {peer} is a member with another directory: this one is new or was wiped, and must not vote \
-                 under the old id; create a new node with `unibus-node plan --add`, and put it in the place of this \
-                 one: `unibusctl node replace {peer} --with NEW`"
+                "node {peer} is a member with another directory. This data directory is new or was wiped, so the node \
+                 must not vote under the old id. Create a new node with `unibus-node plan --add`, then run `unibusctl \
+                 node replace {peer} --with NEW`"
             )),
             Some(_) => {
                 let message = String::new();
@@ -98,10 +99,10 @@ impl<E: Env> Members<E> {
         let mut askers = self.askers.lock();
         askers.0.retain(|_, (_, at)| at.elapsed() < ASKED_LATELY);
         if askers.0.len() >= ASKERS_MAX && !askers.0.contains_key(&peer) {
-            return tracing::warn!(%peer, "{ASKERS_MAX} nodes are already waiting to join; this one is ignored");
+            return tracing::warn!(%peer, "{ASKERS_MAX} nodes are already waiting to join; ignoring this request");
         }
         if askers.0.insert(peer, (node.clone(), now::<E>())).is_none() {
-            tracing::info!(%peer, name = node.name, "a node asks to be taken in");
+            tracing::info!(%peer, name = node.name, "a node asks to join the cluster");
         }
     }
 }

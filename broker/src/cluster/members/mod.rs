@@ -141,7 +141,8 @@ impl<E: Env> Members<E> {
             }
             Some(row) if directory_of(row) == Some(directory) => Standing::Member,
             Some(_) => Standing::Refused(format!(
-                "directory: node {peer} has {directory}, which is not the one that the cluster has recorded"
+                "directory: node {peer} uses the data directory with id {directory}, but the cluster has recorded a \
+                 different id for that node"
             )),
         }
     }
@@ -166,7 +167,7 @@ impl<E: Env> Members<E> {
 const REMOVED: &str = "removed: ";
 
 fn removed_text(node: NodeId, row: &NodeRow) -> String {
-    let by = if row.replaced_by == 0 { String::new() } else { format!(", node {} is in its place", row.replaced_by) };
+    let by = if row.replaced_by == 0 { String::new() } else { format!("; node {} has replaced it", row.replaced_by) };
     format!("node {node} was removed from the cluster{by}; its id is never used again")
 }
 

@@ -43,7 +43,7 @@ pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
         if moving.is_empty() {
             told = None;
         } else if told.as_ref().is_none_or(|(at, what)| at.elapsed() >= TELL_EVERY && *what != moving) {
-            moving.iter().for_each(|what| tracing::info!(what, "membership: left to do"));
+            moving.iter().for_each(|what| tracing::info!(what, "membership changes are still pending"));
             told = Some((now::<E>(), moving.clone()));
         }
         if members.moving() != moving {
@@ -73,8 +73,9 @@ async fn round<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> 
     for node in left {
         let gone = Command::NodeGone(NodeGone { node_id: node.0 });
         match shards.propose_and_see(GroupId::META, gone).await {
-            Ok(_) => tracing::info!(%node, "no group has the node any more"),
-            Err(failure) => moving.push(format!("meta: node {node} is gone, to be recorded: {failure}")),
+            Ok(_) => tracing::info!(%node, "the node has been removed from all groups"),
+            Err(failure) => moving
+                .push(format!("meta: node {node} has left all groups, but that could not be recorded yet: {failure}")),
         }
     }
     moving
@@ -113,11 +114,13 @@ async fn move_group<E: Env>(
 fn describe(step: &MembershipStep) -> String {
     use super::decide::join;
     match step {
-        MembershipStep::AddLearner(node, _) => format!("node {node} learns"),
+        MembershipStep::AddLearner(node, _) => format!("adding node {node} as a learner"),
         MembershipStep::ChangeVoters { add, remove } if remove.is_empty() => format!("node {} votes", join(add)),
         MembershipStep::ChangeVoters { add, remove } if add.is_empty() => format!("node {} leaves", join(remove)),
-        MembershipStep::ChangeVoters { add, remove } => format!("node {} in place of {}", join(add), join(remove)),
-        MembershipStep::FinishJoint => "ends a change that was interrupted".into(),
+        MembershipStep::ChangeVoters { add, remove } => {
+            format!("replacing voters: adding node {}, removing node {}", join(add), join(remove))
+        }
+        MembershipStep::FinishJoint => "finishing an interrupted membership change".into(),
         MembershipStep::RemoveLearner(node) => format!("node {node} leaves"),
     }
 }

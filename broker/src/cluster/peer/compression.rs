@@ -39,7 +39,7 @@ impl Dictionary {
         }
         let length = decode_varint(&mut encoded).ok().filter(|length| *length <= COMPRESSED_BYTES_MAX as u64);
         let frame = length.and_then(|length| decompress_with_dict(&encoded, length as usize, &self.0).ok());
-        self.0 = frame.ok_or_else(|| NetError::Malformed("it cannot be decompressed".into()))?.into();
+        self.0 = frame.ok_or_else(|| NetError::Malformed("the frame cannot be decompressed".into()))?.into();
         Ok(self.0.clone())
     }
 }

@@ -168,7 +168,10 @@ impl Link {
             return Err(LinkError::NotSent(why.clone()));
         }
         if state.waiting.len() >= IN_FLIGHT_MAX {
-            return Err(LinkError::NotSent(format!("{IN_FLIGHT_MAX} requests to node {} are open", self.peer)));
+            return Err(LinkError::NotSent(format!(
+                "{IN_FLIGHT_MAX} requests to node {} are already in flight, which is the limit",
+                self.peer
+            )));
         }
         state.last_id += 1;
         let id = state.last_id;

@@ -183,10 +183,13 @@ impl Inner {
         let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "no X.509 certificate")?;
         let name = certs::peer_name(chain.first().ok_or("no certificate")?).map_err(|error| error.to_string())?;
         if name.cluster != self.cluster {
-            return Err(format!("certificate of cluster {}, expected {}", name.cluster, self.cluster));
+            return Err(format!(
+                "the peer's certificate belongs to cluster {}, expected {}",
+                name.cluster, self.cluster
+            ));
         }
         if name.node == self.node {
-            return Err(format!("certificate of node {}, which is this one", name.node));
+            return Err(format!("the peer presented a certificate of node {}, which is this node's own id", name.node));
         }
         Ok(name.node)
     }
@@ -209,7 +212,7 @@ impl Inner {
             *connection = Some(dialed.clone());
             Ok(dialed)
         });
-        dial.await.unwrap_or_else(|_| Err(NetError::Unreachable("the dial was cancelled".into())))
+        dial.await.unwrap_or_else(|_| Err(NetError::Unreachable("the connection attempt was cancelled".into())))
     }
 
     /// Connects to the first of a host's addresses that answers (RFC 8305): the host may have an address of a family
@@ -238,7 +241,7 @@ impl Inner {
             }
         }
         Err(if problems.is_empty() {
-            "it has no address that listen.peer can reach".into()
+            "none of its addresses can be reached from the address in listen.peer".into()
         } else {
             problems.join("; ")
         })
@@ -261,7 +264,10 @@ impl Inner {
             .map_err(|_| unreachable(format!("no answer within {DIAL_PATIENCE:?} on UDP")))??;
         match self.authenticate(&connection) {
             Ok(node) if node == peer => Ok(connection),
-            Ok(node) => Err(refuse(&connection, &unreachable(format!("node {node} answers there")).to_string())),
+            Ok(node) => Err(refuse(
+                &connection,
+                &unreachable(format!("node {node} answers at that address instead")).to_string(),
+            )),
             Err(why) => Err(refuse(&connection, &unreachable(why).to_string())),
         }
     }

@@ -37,7 +37,7 @@ pub struct QuicTx {
 impl QuicTx {
     async fn write(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
         if self.broken {
-            return Err(NetError::Closed("an earlier frame was not sent to its end".into()));
+            return Err(NetError::Closed("an earlier frame was not sent completely".into()));
         }
         let prefix = frame::prefix(&parts).map_err(|error| NetError::Malformed(error.to_string()))?;
         parts.insert(0, prefix);
@@ -74,7 +74,7 @@ impl FrameTx for QuicTx {
 
     async fn finish(&mut self) -> Result<(), NetError> {
         if self.broken {
-            return Err(NetError::Closed("an earlier frame was not sent to its end".into()));
+            return Err(NetError::Closed("an earlier frame was not sent completely".into()));
         }
         self.stream.finish().map_err(|error| NetError::Closed(error.to_string()))?;
         self.finished = true;
@@ -115,7 +115,7 @@ impl FrameRx for QuicRx {
                     self.decoder.push(&chunk.bytes);
                 }
                 Ok(None) if self.decoder.is_empty() => return Ok(Received::Frame(None)),
-                Ok(None) => return Err(NetError::Closed("the stream ended within a frame".into())),
+                Ok(None) => return Err(NetError::Closed("the stream ended in the middle of a frame".into())),
                 Err(error) => return Err(NetError::Closed(error.to_string())),
             }
         }

@@ -60,7 +60,7 @@ pub(super) fn check(name: &str, peer: SocketAddr) -> Vec<Found> {
     };
     samples.sort_by_key(|sample| sample.trip);
     let Some(quickest) = samples.first() else {
-        let remedy = "run there: unibus-node check-host --listen; and open that port in the firewalls";
+        let remedy = "run `unibus-node check-host --listen` on that host, and open the port in the firewalls";
         return vec![udp(Verdict::Bad, format!("no answer on UDP {}; {remedy}", peer.port()))];
     };
     vec![
@@ -83,7 +83,9 @@ fn latency(name: &str, median: Duration) -> Found {
 
 fn loss(name: &str, lost: u32) -> Found {
     let (verdict, advice) = match lost {
-        lost if lost > LOST_BAD => (Verdict::Bad, ", which is too many: ask the provider, or choose another host"),
+        lost if lost > LOST_BAD => {
+            (Verdict::Bad, ", which is too many: ask the network provider, or choose another host")
+        }
         lost if lost > LOST_GOOD => (Verdict::Warning, ", which is at the limit: measure again"),
         _ => (Verdict::Good, ""),
     };
@@ -168,7 +170,10 @@ pub(super) fn answer(address: SocketAddr) -> Result<(), String> {
     let socket = listen::udp(address).map_err(failed)?;
     socket.set_nonblocking(false).map_err(failed)?;
     let local = socket.local_addr().map_err(failed)?;
-    println!("answers at {local} until Ctrl-C; on the other host: unibus-node check-host --peer HOST:{}", local.port());
+    println!(
+        "listening on {local} until Ctrl-C; on the other host, run: unibus-node check-host --peer HOST:{}",
+        local.port()
+    );
     let mut buffer = [0; PING_BYTES + 1];
     loop {
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };

@@ -51,7 +51,8 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
     let nodes = children.iter().map(|child| child.file.listen.client.clone()).collect();
     let ca = first.folder.join(&first.file.tls.client_ca);
     let config = files::config_dir().ok_or("write the profile \"dev\": neither XDG_CONFIG_HOME nor HOME is set")?;
-    let (profile_name, old) = choose(&config, dir).ok_or("write a profile: too many of them begin with \"dev\"")?;
+    let (profile_name, old) = choose(&config, dir)
+        .ok_or("write a profile: too many profiles with names that begin with \"dev\" exist already; remove some")?;
     // The user may have replaced the admin's identity there.
     let identity = old.map(|old| old.identity).filter(|path| known.is_some() && path.exists()).unwrap_or(path);
     let note = note.filter(|_| identity.starts_with(dir));
@@ -81,12 +82,13 @@ fn identity(path: &Path, handle: Handle) -> Result<Identity, String> {
 /// The reason why the identity at `path` cannot sign in as the user with this key. A sealed identity is not opened.
 fn stale(path: &Path, user_key: &[u8]) -> Option<String> {
     let why = match Identity::load(path) {
-        Ok(identity) if identity.user_key.as_bytes() != user_key => "is of a key that was replaced",
+        Ok(identity) if identity.user_key.as_bytes() != user_key => "holds a user key that has since been replaced",
         Err(FileError::Io { .. }) => "no longer exists",
         _ => return None,
     };
     Some(format!(
-        "{} {why}: name the admin's identity with `unibusctl profile add`, or add another admin with `unibus-node admin add`",
+        "{} {why}; create a profile for the admin's current identity file with `unibusctl profile add`, or add \
+         another admin with `unibus-node admin add`",
         path.display()
     ))
 }

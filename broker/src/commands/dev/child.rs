@@ -76,7 +76,7 @@ impl Child {
         let nodes = admin_add::status(&self.socket()).await?.nodes;
         let mut expected = nodes.iter().filter(|node| of_dev.contains(&node.name));
         match expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
-            Some(node) => Err(format!("has not heard yet that {} is ready", node.name)),
+            Some(node) => Err(format!("the cluster does not yet report {} as ready", node.name)),
             None => Ok(nodes.into_iter().map(|node| node.name).collect()),
         }
     }
@@ -132,7 +132,11 @@ pub(super) async fn wait_for_previous(folder: &Path, file: &NodeFile) -> Result<
     while rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         if begun.elapsed() > STOP_PATIENCE {
             let pid = fs::read_to_string(folder.join("pid")).unwrap_or_default();
-            return Err(format!("{} still runs, without the `dev` that started it: kill {}", file.name, pid.trim()));
+            return Err(format!(
+                "{} is still running, although the `dev` command that started it has ended; stop it with: kill {}",
+                file.name,
+                pid.trim()
+            ));
         }
         tokio::time::sleep(WATCH_EVERY).await;
     }

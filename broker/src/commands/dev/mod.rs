@@ -87,7 +87,7 @@ async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> R
     };
     first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
     for (name, why) in &outside {
-        eprintln!("\n{name} takes no part: {}", why.lines().next().unwrap_or_default());
+        eprintln!("\n{name} is not taking part in the cluster: {}", why.lines().next().unwrap_or_default());
     }
     child::supervise(children).await
 }
@@ -122,7 +122,7 @@ async fn look(children: &mut [Child]) -> Result<(BTreeSet<String>, BTreeMap<Stri
     for child in children {
         if let Some(ended) = child.try_ended() {
             let (name, log) = (child.name(), child.log_path());
-            return Err(format!("{name} ended at its start ({ended}); {log} says:\n{}", child.last_log_lines()));
+            return Err(format!("{name} exited during startup ({ended}); {log} says:\n{}", child.last_log_lines()));
         }
         match child.ready(&names).await {
             Ok(known) => members.extend(known),
@@ -138,7 +138,10 @@ fn wipe(dir: &Path) -> Result<(), String> {
         return Ok(());
     }
     if !dir.join("ca/peer-ca.crt").exists() || !dir.join("n1/node.toml").exists() {
-        return Err(format!("--fresh: {} was not made by `unibus-node dev`; it is not wiped", dir.display()));
+        return Err(format!(
+            "--fresh: {} was not made by `unibus-node dev`; the directory was not wiped",
+            dir.display()
+        ));
     }
     let _lock = lock(dir)?;
     fs::remove_dir_all(dir).map_err(|error| format!("wipe {}: {error}", dir.display()))
@@ -167,7 +170,10 @@ fn lock(dir: &Path) -> Result<File, String> {
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let file = open.map_err(|error| format!("open {}: {error}", path.display()))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-        format!("{} is in use by another `unibus-node dev`: stop it, or name another --dir", dir.display())
+        format!(
+            "{} is in use by another `unibus-node dev`: stop it, or choose another directory with --dir",
+            dir.display()
+        )
     })?;
     Ok(file)
 }
@@ -177,11 +183,15 @@ fn load(dir: &Path, nodes: u8) -> Result<Vec<(PathBuf, NodeFile)>, String> {
     let folders: BTreeSet<PathBuf> =
         entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| path.join("node.toml").exists()).collect();
     if folders.is_empty() {
-        return Err(format!("{} was not made by `unibus-node dev`: name another --dir", dir.display()));
+        return Err(format!(
+            "{} was not made by `unibus-node dev`: choose another directory with --dir",
+            dir.display()
+        ));
     }
     if folders.len() != usize::from(nodes) {
         eprintln!(
-            "{} has {} nodes; --fresh deletes them with all their data, and makes {nodes}",
+            "{} already has {} nodes, which are resumed; pass --fresh to delete them with all their data and create \
+             {nodes} nodes",
             dir.display(),
             folders.len()
         );

@@ -174,7 +174,7 @@ impl<E: Env> Leases<E> {
     /// Tells the subscriptions to check their leases, if this one has lapsed.
     fn tell_lapse(&self, registry: &Registry, group: GroupId) {
         if self.state(group).tell_lapse(self.now()) {
-            tracing::info!(%group, "lease has lapsed: subscriptions to ephemeral rooms of the group end");
+            tracing::info!(%group, "the lease has expired, so subscriptions to the group's ephemeral rooms are closed");
             registry.to_all(|| Item::Lease);
         }
     }

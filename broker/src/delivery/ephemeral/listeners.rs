@@ -68,7 +68,10 @@ impl Listeners {
         if !state.rooms.contains_key(&room) {
             if state.rooms.len() >= EPHEMERAL_ROOMS_PER_NODE_MAX {
                 let most = EPHEMERAL_ROOMS_PER_NODE_MAX;
-                let message = format!("subscribe: this node listens to {most} ephemeral rooms, its limit; use another");
+                let message = format!(
+                    "subscribe: this node has reached its limit of {most} ephemeral rooms with \
+                                       subscribers; use another node"
+                );
                 return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_HINT));
             }
             state.change(room, true);

@@ -116,7 +116,7 @@ async fn learn<E: Env>(outbox: &Outbox, mut rx: impl FrameRx) -> String {
         match hear::<E, InterestFrame>(&mut rx).await {
             Ok(said) => {
                 if !outbox.learn(said) {
-                    return "the peer listens to more rooms than a node may".into();
+                    return "the peer subscribes to more ephemeral rooms than the limit per node".into();
                 }
             }
             Err(why) => return why,

@@ -62,7 +62,9 @@ impl Registry {
     ) -> Result<Registration, Failure> {
         let mut state = self.state();
         if state.count >= SUBSCRIPTIONS_MAX {
-            let message = format!("subscribe: this node has {SUBSCRIPTIONS_MAX} subscriptions, its limit; use another");
+            let message = format!(
+                "subscribe: this node has reached its limit of {SUBSCRIPTIONS_MAX} subscriptions; use another node"
+            );
             return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_HINT));
         }
         state.count += 1;

@@ -73,12 +73,13 @@ impl<E: Env> Service<E> {
             Verdict::Own => {
                 undecided.remove(&group);
                 if !differences.is_empty() {
-                    tracing::error!(%group, differences, "another node's replica differs; it stops by itself");
+                    tracing::error!(%group, differences, "another node's replica differs; that node will stop");
                 }
             }
             Verdict::Other => {
                 let why = format!(
-                    "{differences}: most nodes do not have this node's state; start it again to copy their state"
+                    "{differences}: this node's state differs from the majority's; start it again, and it will copy \
+                     their state"
                 );
                 return replica.distrust(why, true).await;
             }
@@ -92,7 +93,10 @@ impl<E: Env> Service<E> {
         if let Some((since, differences)) = undecided.get(&group)
             && since.elapsed() >= UNDECIDED_MAX
         {
-            let why = format!("{differences}: no state has a majority; start all nodes, and the majority decides");
+            let why = format!(
+                "{differences}: no state has a majority; start all nodes so that a majority can decide \
+                               which state is correct"
+            );
             replica.distrust(why, false).await;
         }
     }

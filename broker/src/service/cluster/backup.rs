@@ -48,7 +48,10 @@ impl<E: Env> Service<E> {
             self.may_back_up(caller)?;
         }
         let busy = |_| {
-            let why = format!("node {} sends {BACKUPS_MAX} backups already; ask another node", self.node());
+            let why = format!(
+                "node {} is already sending {BACKUPS_MAX} backups, which is its limit; use another node",
+                self.node()
+            );
             Failure::new(ErrorCode::Overloaded, why).after(Duration::from_secs(1))
         };
         let turn = self.inner.backups.clone().try_acquire_owned().map_err(busy)?;
@@ -162,22 +165,24 @@ impl<E: Env> Service<E> {
 }
 
 fn failed(why: &str) -> Failure {
-    Failure::new(ErrorCode::Overloaded, format!("{why}; run the same command again, what has arrived is kept"))
+    Failure::new(ErrorCode::Overloaded, format!("{why}; run the same command again; the data received so far is kept"))
 }
 
 /// The next request; `None` after the last one.
 async fn next<E: Env, S: Stream<Item = CreateBackupRequest> + Send + Unpin>(
     wanted: &mut S,
 ) -> Outcome<Option<CreateBackupRequest>> {
-    timeout::<E, _>(LEASE, wanted.next()).await.ok_or_else(|| failed(&format!("nothing was asked for in {LEASE:?}")))
+    timeout::<E, _>(LEASE, wanted.next())
+        .await
+        .ok_or_else(|| failed(&format!("the client requested no data for {LEASE:?}")))
 }
 
 async fn send<E: Env>(parts: &mpsc::Sender<Outcome<CreateBackupResponse>>, part: Part) -> Outcome<()> {
     let response = CreateBackupResponse { part: Some(part) };
     match timeout::<E, _>(LEASE, parts.send(Ok(response))).await {
         Some(Ok(())) => Ok(()),
-        Some(Err(_)) => Err(failed("the caller has gone")),
-        None => Err(failed(&format!("nothing was taken in {LEASE:?}"))),
+        Some(Err(_)) => Err(failed("the client has disconnected")),
+        None => Err(failed(&format!("the client accepted no data for {LEASE:?}"))),
     }
 }
 
@@ -207,5 +212,5 @@ async fn send_file<E: Env>(
             }
         }
     }
-    Err(Failure::invalid(format!("file {}: it is in none of the snapshots of this backup", hex::encode(hash))))
+    Err(Failure::invalid(format!("file {} does not belong to any snapshot of this backup", hex::encode(hash))))
 }

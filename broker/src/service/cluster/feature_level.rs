@@ -37,9 +37,12 @@ impl<E: Env> Service<E> {
         let raise = Command::FeatureLevel(FeatureLevel { level: known });
         match self.shards().propose(GroupId::META, raise).await {
             Ok(_) => {
-                tracing::info!(level = known, "every node knows a newer level: older versions can no longer take part")
+                tracing::info!(
+                    level = known,
+                    "raised the cluster's feature level, which every node supports; older versions can no longer join"
+                )
             }
-            Err(failure) => tracing::warn!(%failure, "the cluster's level is not raised yet"),
+            Err(failure) => tracing::warn!(%failure, "the cluster's feature level could not be raised yet"),
         }
     }
 
@@ -67,7 +70,8 @@ impl<E: Env> Service<E> {
                     return Err(Failure::new(ErrorCode::NoLeader, message));
                 }
                 let message = format!(
-                    "{what}: every node must support this feature, and these may not: {}; upgrade or start them",
+                    "{what}: every node must support this feature, but these nodes are outdated or unreachable: {}; \
+                     upgrade or start them",
                     old.join(", ")
                 );
                 return Err(Failure::new(ErrorCode::VersionSkew, message));

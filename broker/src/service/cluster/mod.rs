@@ -155,7 +155,8 @@ impl<E: Env> Service<E> {
     ) -> Outcome<RenewCertificatesResponse> {
         self.check_admin(caller, "renew certificates").await?;
         let refused = |why: String| Failure::invalid(format!("renew certificates of node {}: {why}", self.node()));
-        let source = self.inner.certificates.source().ok_or_else(|| refused("it has no files of them".into()))?;
+        let source =
+            self.inner.certificates.source().ok_or_else(|| refused("the node has no certificate files".into()))?;
         if !request.files.is_empty() {
             source.install(self.inner.parts.identity.cluster, &request.files).map_err(refused)?;
         }

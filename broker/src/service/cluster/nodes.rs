@@ -115,8 +115,8 @@ impl<E: Env> Service<E> {
             return Ok(());
         }
         Err(Failure::forbidden(format!(
-            "remove node {leaving}: of the nodes {} that would be left only {} are reachable, a majority is needed; \
-             start the others first, or put a new node in its place: `unibusctl node replace`",
+            "remove node {leaving}: the nodes {} would remain, but only {} are reachable and a majority is needed; \
+             start the others first, or replace the node with `unibusctl node replace`",
             join(&after),
             alive.len()
         )))
@@ -130,18 +130,18 @@ impl<E: Env> Service<E> {
         let found = present.or_else(|| rows.iter().find(named)).cloned();
         found.ok_or_else(|| {
             let names: Vec<String> = rows.into_iter().filter_map(|row| Some(row.node?.name)).collect();
-            Failure::invalid(format!("{what}: no node {node:?}; the cluster has {}", names.join(", ")))
+            Failure::invalid(format!("{what}: there is no node {node:?}; the cluster has {}", names.join(", ")))
         })
     }
 
     fn nobody_asks(&self, what: &str, node: &str) -> Failure {
         let names: Vec<String> = self.askers().into_iter().map(|node| node.name).collect();
-        let asking = if names.is_empty() { "none does".into() } else { format!("these do: {}", names.join(", ")) };
+        let asking = if names.is_empty() { "no node has".into() } else { format!("these have: {}", names.join(", ")) };
         Failure::new(
             ErrorCode::Invalid,
             format!(
-                "{what}: node {node:?} does not ask to be taken in, {asking}; create it with `unibus-node plan --add \
-                 {node}`, start it with its folder, and run this again"
+                "{what}: node {node:?} has not asked to join the cluster ({asking}); create it with `unibus-node plan \
+                 --add {node}`, start it with its folder, and run this again"
             ),
         )
     }

@@ -53,7 +53,7 @@ fn leaderless(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems)
     let without: Vec<GroupId> = groups.iter().copied().filter(has_none).collect();
     if !without.is_empty() {
         let found = name_groups(&without, groups.len());
-        let text = format!("{found}: no leader, so no messages are taken; start the nodes that are down");
+        let text = format!("{found}: no leader, so no messages are accepted; start the nodes that are down");
         problems.insert((Severity::NoService, text));
     }
 }
@@ -67,7 +67,7 @@ fn log_time(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     let (found, seconds): (Vec<_>, Vec<_>) = groups.iter().filter_map(|group| ahead(*group)).unzip();
     let Some(most) = seconds.into_iter().max() else { return };
     let clocks = match fast_clocks(nodes).join(", ") {
-        none if none.is_empty() => "no clock is ahead any more: it passes by itself".into(),
+        none if none.is_empty() => "no clock is ahead any more, so the problem passes by itself".into(),
         names => format!("check the clocks of {names}"),
     };
     let text = format!(
@@ -123,8 +123,9 @@ fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut P
         let Some(longest) = seconds.into_iter().max() else { continue };
         let (name, from, address) = (&node.name, &leader.name, &node.peer_address);
         let text = format!(
-            "{name} gets no entries of {} from {from} for {longest} s now, although it is heard: {from} sends them to \
-             {address}; compare `listen.peer` in node.toml of {name}, and check the network between them",
+            "{name} has received no entries of {} from {from} for {longest} s, although it is reachable. {from} sends \
+             them to {address}; compare that address with `listen.peer` in the node.toml of {name}, and check the \
+             network between the two nodes",
             name_groups(&groups, all)
         );
         problems.insert((Severity::Degraded, text));
@@ -151,8 +152,8 @@ fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problem
     for (index, by_hash) in hashes.iter().filter(|(_, by_hash)| by_hash.len() > 1) {
         let sides: Vec<String> = by_hash.values().map(|names| names.join("+")).collect();
         let text = format!(
-            "replicas of group {group} differ at entry {index}: {}; nodes whose state differs from the majority's stop by \
-             themselves, start them again",
+            "replicas of group {group} differ at entry {index}: {}; nodes whose state differs from the majority's \
+             stop by themselves; start them again",
             sides.join(" against ")
         );
         problems.insert((Severity::Damage, text));
@@ -162,7 +163,7 @@ fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problem
 fn of_node(node: &NodeStatus, problems: &mut Problems) {
     let name = &node.name;
     for why in node.not_ready.iter().filter(|why| !node.reachable && why.starts_with("conflict: ")) {
-        problems.insert((Severity::Damage, format!("{name}, when it was last heard: {why}")));
+        problems.insert((Severity::Damage, format!("{name} last reported: {why}")));
     }
     if !node.reachable {
         problems.insert((Severity::Degraded, format!("{name} is not reachable at {} (UDP)", node.peer_address)));
@@ -244,11 +245,11 @@ mod tests {
         nodes[0].replicas[0].followers = vec![follower(2, 200), follower(3, 12_400)];
         nodes[2].peer_address = "10.0.0.3:7401".into();
         let found = problems(&nodes).join("\n");
-        for part in ["n3 gets no entries of group meta from n1 for 12 s", "10.0.0.3:7401", "`listen.peer`"] {
+        for part in ["n3 has received no entries of group meta from n1 for 12 s", "10.0.0.3:7401", "`listen.peer`"] {
             assert!(found.contains(part), "{found:?} lacks {part:?}");
         }
         nodes[2].reachable = false;
-        assert!(!problems(&nodes).join("\n").contains("gets no entries"), "it is down");
+        assert!(!problems(&nodes).join("\n").contains("has received no entries"), "it is down");
     }
 
     #[test]

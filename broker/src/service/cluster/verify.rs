@@ -30,7 +30,10 @@ impl<E: Env> Service<E> {
         let index = match self.tick_to_compare(group).await {
             Ok(index) => index,
             Err(failure) => {
-                let missing = vec![format!("group {group}: no index to compare at: {}", failure.message)];
+                let missing = vec![format!(
+                    "group {group}: cannot determine a log index for the comparison: {}",
+                    failure.message
+                )];
                 return GroupVerification { group: group.0, missing, ..GroupVerification::default() };
             }
         };
@@ -59,7 +62,7 @@ impl<E: Env> Service<E> {
     async fn ask_content(&self, node: NodeId, group: GroupId, index: u64) -> ReplicaContent {
         let content = match self.shards().peers().link(node) {
             _ if node == self.node() => self.content(group, index).await,
-            None => absent("it is not a peer of the node that asks".into()),
+            None => absent("it is not a peer of the node that runs the comparison".into()),
             Some(link) => {
                 let inspect = Request::Inspect(Inspect { group: group.0, index });
                 match link.request::<E>(inspect, PATIENCE + WAY_BACK).await {
@@ -84,7 +87,10 @@ impl<E: Env> Service<E> {
         }
         let Ok(replica) = self.shards().group(group) else { return absent("it does not have the group".into()) };
         if let Err(behind) = replica.wait_applied(index, PATIENCE).await {
-            return absent(format!("it has applied entry {}, expected {index} within {PATIENCE:?}", behind.applied));
+            return absent(format!(
+                "it has only applied entry {}, and did not reach entry {index} within {PATIENCE:?}",
+                behind.applied
+            ));
         }
         let Some(hash) = replica.state_hash_at(index) else {
             return absent(format!("it skipped entry {index} by installing a snapshot; verify again"));

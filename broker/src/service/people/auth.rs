@@ -40,7 +40,9 @@ impl Caller {
     pub fn user(&self) -> Outcome<(&Handle, DeviceId)> {
         match self {
             Self::User { handle, device, .. } => Ok((handle, *device)),
-            Self::Local => Err(Failure::forbidden("this needs a user; the local socket has none: sign in")),
+            Self::Local => Err(Failure::forbidden(
+                "this request needs a signed-in user, but the local socket has no user; sign in on the client port",
+            )),
         }
     }
 
@@ -48,9 +50,9 @@ impl Caller {
     fn check_admin(&self, what: &str) -> Outcome<()> {
         match self {
             Self::Local | Self::User { role: UserRole::Admin, .. } => Ok(()),
-            Self::User { handle, .. } => {
-                Err(Failure::forbidden(format!("{what}: {handle} is not an admin of the cluster; ask one")))
-            }
+            Self::User { handle, .. } => Err(Failure::forbidden(format!(
+                "{what}: {handle} is not an admin of the cluster; ask an admin to do this"
+            ))),
         }
     }
 
@@ -155,7 +157,7 @@ impl<E: Env> Service<E> {
         let found = renewed.user()?;
         if found != (user, device) {
             let message = format!(
-                "token: found one of device {} of {}, expected device {device} of {user}, who opened the stream",
+                "token: it belongs to device {} of {}, expected device {device} of {user}, which opened the stream",
                 found.1, found.0
             );
             return Err(Failure::unauthenticated(message));
@@ -215,7 +217,7 @@ impl<E: Env> Service<E> {
         let shard = self.shards().group(self.shards().of_user(user))?;
         shard.view(|machine| machine.device(user, device)).ok_or_else(|| {
             Failure::unauthenticated(format!(
-                "device {device} is not, or no longer, on the list of user {user}; sign in again"
+                "device {device} is not, or is no longer, on the device list of user {user}; sign in again"
             ))
         })
     }

@@ -65,13 +65,17 @@ impl<E: Env> Service<E> {
         let ended = self.ended_devices(user);
         let replaced = self.known_user(user).ok().filter(|user| user.key_change.is_some());
         let message = match ended.iter().find(|ended| ended.device_id == device.0[..]).map(EndedDevice::reason) {
-            Some(DeviceEnd::Revoked) => format!("sign-in: device {device} of user {user} was revoked; use another one"),
-            Some(_) => format!("sign-in: device {device} of user {user} was retired; use another one"),
+            Some(DeviceEnd::Revoked) => {
+                format!("sign-in: device {device} of user {user} was revoked; use another device")
+            }
+            Some(_) => format!("sign-in: device {device} of user {user} was retired; use another device"),
             None => match replaced {
-                Some(owner) => format!("sign-in: device {device} is not on the list of user {user}: {}", why(&owner)),
+                Some(owner) => {
+                    format!("sign-in: device {device} is not on the device list of user {user}: {}", why(&owner))
+                }
                 None => format!(
-                    "sign-in: device {device} is not on the list of user {user}; publish a list that names it, or sign in \
-                     with the first list"
+                    "sign-in: device {device} is not on the device list of user {user}; publish a device list that \
+                     includes it, or send the user's first device list with the sign-in"
                 ),
             },
         };
@@ -130,8 +134,8 @@ fn why(user: &User) -> String {
     let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = change.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
     format!(
-        "{} has replaced this user's key, and older identity files can no longer sign in; make one for this \
-         machine where the new identity is: unibusctl device add --out FILE",
+        "{} has replaced this user's key, and older identity files can no longer sign in; on the machine that has the \
+         new identity, create an identity file for this machine: unibusctl device add --out FILE",
         change.actor_user
     )
 }

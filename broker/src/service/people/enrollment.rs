@@ -41,8 +41,8 @@ impl<E: Env> Service<E> {
         let attended = token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
         let attended = attended.ok_or_else(|| {
             Failure::unauthenticated(
-                "enroll: this token is not in use; it is valid for one host, while the command that made it runs: \
-                 unibusctl node join-token create",
+                "enroll: this token is not in use. A join token is valid for one host, and only while the command \
+                 that created it is running; create a new one with: unibusctl node join-token create",
             )
         })?;
         attended.application = Some(application);
@@ -55,14 +55,15 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: AttendEnrollmentRequest,
     ) -> Outcome<AttendEnrollmentResponse> {
-        self.check_admin(caller, "attend to a join token").await?;
+        self.check_admin(caller, "serve a join token").await?;
         let id = token_id(&request.token_id)?;
         let admission = request.admission.map(|admission| letter("admission", Some(admission), ADMISSION_BYTES_MAX));
         let admission = admission.transpose()?;
         let mut enrollments = self.enrollments();
         if enrollments.0.len() >= TOKENS_MAX && !enrollments.0.contains_key(&id) {
             return Err(Failure::invalid(format!(
-                "attend to a join token: {TOKENS_MAX} are in use at this node already; end the commands that wait for hosts"
+                "serve a join token: this node has reached its limit of {TOKENS_MAX} active tokens; stop the \
+                 `join-token create` commands that are still waiting for hosts"
             )));
         }
         let attended = now::<E>();
@@ -85,7 +86,7 @@ fn token_id(bytes: &[u8]) -> Outcome<[u8; 16]> {
 }
 
 fn letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
-    let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a letter")))?;
+    let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a Letter message")))?;
     let found = letter.payload.len() + letter.mac.len();
     match found > bytes_max {
         true => Err(Failure::invalid(format!("{what}: found {found} bytes, at most {bytes_max} are allowed"))),

@@ -60,7 +60,9 @@ impl<E: Env> Service<E> {
         let changed = AccessChanged { principal, version, status, role, key_fingerprint, grants, user_key };
         match self.shards().propose(shard, Command::AccessChanged(changed)).await {
             Ok((index, _)) => Ok(GroupPosition { group: shard.0, index }),
-            Err(failure) => Err(format!("shard {shard} has not recorded it yet, but will: {}", failure.message)),
+            Err(failure) => {
+                Err(format!("shard {shard} has not recorded the change yet, but will do so later: {}", failure.message))
+            }
         }
     }
 
@@ -77,7 +79,9 @@ impl<E: Env> Service<E> {
             let left = until.saturating_duration_since(now::<E>());
             if left.is_zero() {
                 let name = self.name_of(node);
-                return Some(format!("{name} has not confirmed it within {LEASE:?}: it is down or cut off"));
+                return Some(format!(
+                    "{name} has not confirmed the change within {LEASE:?}: the node is down or cut off"
+                ));
             }
             let confirm = Confirm { positions: positions.to_vec() };
             let answer = match self.shards().peers().link(node) {
@@ -105,7 +109,7 @@ impl<E: Env> Service<E> {
         let waiting = pending.iter().map(Principal::to_string).collect();
         for principal in pending.iter().filter(|principal| seen.contains(&principal.to_string())) {
             let missing = self.fence(principal).await;
-            tracing::info!(%principal, ?missing, "a change of access that was interrupted was told to the shards");
+            tracing::info!(%principal, ?missing, "resumed an interrupted change of access and sent it to the shards");
         }
         *seen = waiting;
     }

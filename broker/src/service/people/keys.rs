@@ -165,7 +165,7 @@ impl<E: Env> Service<E> {
         let signed = request.backup.as_ref().ok_or_else(|| Failure::invalid("backup: not set"))?;
         let owner = signed.decode_unverified::<KeyBackup>()?.user;
         if owner != user.as_str() {
-            return Err(Failure::invalid(format!("backup: it is of {owner:?}, expected {user}")));
+            return Err(Failure::invalid(format!("backup: the key backup belongs to user {owner:?}, expected {user}")));
         }
         let begin = Command::BackupBegin(BackupBegin { backup: request.backup });
         self.shards().propose(self.shards().of_user(user), begin).await?;
@@ -187,7 +187,7 @@ impl<E: Env> Service<E> {
         let after = match &request.after[..] {
             [] => None,
             session => Some(session.try_into().map_err(|_| {
-                Failure::invalid(format!("after: found {} bytes, expected a session id of 32", session.len()))
+                Failure::invalid(format!("after: found {} bytes, expected a session id of 32 bytes", session.len()))
             })?),
         };
         let shard = self.shards().of_user(user);

@@ -82,17 +82,22 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let name = self.name_of(giver);
         let refused = |why: &str| {
-            let message = format!("sign-in: {name} gave the nonce, and {why}; ask for a new challenge");
+            let message = format!("sign-in: {name} issued the challenge and {why}; ask for a new challenge");
             Failure::unauthenticated(message)
         };
         if self.shards().feature_level() < ELSEWHERE_LEVEL {
-            return Err(refused("only that node can accept it while nodes have different versions: sign in there"));
+            return Err(refused(
+                "is the only node that can accept it while the nodes run different versions, so sign in there",
+            ));
         }
         let _permit = self.inner.sign_ins_elsewhere.try_acquire().map_err(|_| {
-            let message = format!("sign-in: {ELSEWHERE_MAX} wait for other nodes; try again, or sign in at {name}");
+            let message = format!(
+                "sign-in: {ELSEWHERE_MAX} sign-ins are already waiting for other nodes; try again, \
+                                   or sign in at {name}"
+            );
             Failure::new(ErrorCode::Overloaded, message).after(ELSEWHERE_HINT)
         })?;
-        let link = self.shards().peers().link(giver).ok_or_else(|| refused("is no longer a node"))?;
+        let link = self.shards().peers().link(giver).ok_or_else(|| refused("is no longer a member of the cluster"))?;
         match link.request::<E>(Request::SignIn(request), ELSEWHERE_PATIENCE).await {
             Ok(Response::SignedIn(signed_in)) => Ok(signed_in),
             Ok(Response::Error(error)) => {
@@ -133,15 +138,15 @@ impl<E: Env> Service<E> {
         if claims.node_id != self.node().0 {
             let (found, own) = (claims.node_id, self.node());
             return Err(Failure::unauthenticated(format!(
-                "claims: found node {found}, expected {own}, which gave the nonce"
+                "claims: found node {found}, expected {own}, which issued the nonce"
             )));
         }
         check_lifetime(claims.issued_ms, claims.expires_ms)?;
         let now_ms = self.now_ms();
         if claims.issued_ms > now_ms + CLAIMS_AHEAD_MS_MAX || claims.expires_ms <= now_ms {
             return Err(Failure::unauthenticated(format!(
-                "claims: found a token from {} to {}, expected one that holds now ({now_ms} by this node's clock); \
-                 use the challenge's now_ms when your clock is off",
+                "claims: found a token valid from {} to {}, expected one that is valid now ({now_ms} by this node's \
+                 clock); use the challenge's now_ms when your clock is off",
                 claims.issued_ms, claims.expires_ms
             )));
         }
@@ -181,7 +186,7 @@ impl<E: Env> Service<E> {
         });
         let bundle = found.ok_or_else(|| {
             Failure::invalid(format!(
-                "bundles: none belongs to device {device}, which signs in; send its bundle with the list"
+                "bundles: none belongs to device {device}, which is signing in; send its bundle with the device list"
             ))
         })?;
         let key = verify_bundle(cluster, bundle, user, &user_key)?.bundle.ed25519_key;
@@ -207,7 +212,7 @@ impl<E: Env> Service<E> {
 
     fn countersign(&self, claims: &Signed, bundle: &DeviceBundle) -> Outcome<SignInResponse> {
         if bundle.expires_ms != 0 && bundle.expires_ms <= self.now_ms() {
-            return Err(Failure::unauthenticated("sign-in: the device has expired; use another one"));
+            return Err(Failure::unauthenticated("sign-in: the device has expired; use another device"));
         }
         let parts = &self.inner.parts;
         claims
@@ -232,7 +237,7 @@ pub(in crate::service) fn check_lifetime(issued_ms: u64, expires_ms: u64) -> Out
     match expires_ms.checked_sub(issued_ms) {
         Some(1..) if expires_ms - issued_ms <= longest => Ok(()),
         _ => Err(Failure::unauthenticated(format!(
-            "claims: found a token from {issued_ms} to {expires_ms}, expected a life of 1 to {longest} ms"
+            "claims: found a token valid from {issued_ms} to {expires_ms}, expected a lifetime of 1 to {longest} ms"
         ))),
     }
 }

@@ -93,8 +93,8 @@ impl<E: Env> Service<E> {
         self.check_admin(caller, "change the key of a user").await?;
         let (admin, device) = caller.user().map_err(|_| {
             Failure::forbidden(
-                "change the key of a user: an admin signs that, and the local socket has no key; make an admin with \
-                 `unibus-node admin add`, who runs `unibusctl user rekey`",
+                "change the key of a user: an admin must sign the change, and the local socket has no key to sign \
+                 with; add an admin with `unibus-node admin add`, and run `unibusctl user rekey` as that admin",
             )
         })?;
         check::request_id(&request.request_id)?;
@@ -104,7 +104,7 @@ impl<E: Env> Service<E> {
         check::handle(&change.user)?;
         if change.actor_user != admin.as_str() || change.actor_device != device.0[..] {
             return Err(Failure::forbidden(format!(
-                "change: found one that {} signed, expected {admin}",
+                "change: it was signed by {}, expected {admin}",
                 change.actor_user
             )));
         }
@@ -121,7 +121,7 @@ impl<E: Env> Service<E> {
         let request_id = second_id(&request_id);
         let answer = self.reinstate_user(caller, ReinstateUserRequest { request_id, handle: change.user }).await;
         let (user, _) = answer.map_err(|failure| {
-            let what = "the key was changed, and the user is revoked until `unibusctl user reinstate` succeeds";
+            let what = "the key was changed, but the user stays revoked until `unibusctl user reinstate` succeeds";
             Failure { message: format!("{what}: {}", failure.message), ..failure }
         })?;
         Ok(RekeyUserResponse { user: Some(user), missing })
@@ -145,7 +145,9 @@ impl<E: Env> Service<E> {
                 self.fence(&Principal::User(handle.clone())).await;
             }
         }
-        let message = format!("shard {home} has not ended the devices of the earlier key of {handle} yet; ask again");
+        let message = format!(
+            "shard {home} has not yet deactivated the devices that belong to the previous key of {handle}; try again"
+        );
         Err(Failure::new(ErrorCode::NoLeader, message))
     }
 

@@ -78,10 +78,10 @@ impl<E: Env> Service<E> {
         // "Latest" refers to what is committed now.
         asked.access = self.readable_now(caller, &Wanted::Id(asked.access.room)).await?;
         if request.clears || request.must_exist || request.paused.is_some() {
-            self.needs_level(&format!("consumer {}: a reset or a pause", asked.name), WAITS_LEVEL).await?;
+            self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), WAITS_LEVEL).await?;
         }
         if !request.key_header.is_empty() {
-            self.needs_level(&format!("consumer {}: an order by key", asked.name), KEYS_LEVEL).await?;
+            self.needs_level(&format!("consumer {}: ordering by key", asked.name), KEYS_LEVEL).await?;
         }
         let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
         let start = request.start.and_then(|start| start.from).unwrap_or(From::Latest(Latest {}));
@@ -118,7 +118,8 @@ impl<E: Env> Service<E> {
         if !known.iter().any(|consumer| consumer.name == name.as_str()) {
             return Ok(false);
         }
-        self.needs_level(&format!("consumer {name}: changing it in part, or moving it"), WAITS_LEVEL).await?;
+        self.needs_level(&format!("consumer {name}: changing individual settings or the position"), WAITS_LEVEL)
+            .await?;
         Ok(true)
     }
 
@@ -231,7 +232,7 @@ impl<E: Env> Service<E> {
             let (name, subject) = (&asked.name, &asked.access.row.subject);
             Failure::new(
                 ErrorCode::ConsumerNotFound,
-                format!("consumer {name}: you have none of that name in {subject}"),
+                format!("consumer {name}: you have no consumer with that name in {subject}"),
             )
         })?;
         Ok(ListDeadResponse { messages })

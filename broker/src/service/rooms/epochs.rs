@@ -69,12 +69,16 @@ impl<E: Env> Service<E> {
             replicas.flat_map(|replica| replica.view(|machine| machine.pending_revocations(LOOK))).collect();
         for user in waiting.intersection(seen) {
             let missing = self.follow_revocation(user).await;
-            tracing::info!(%user, ?missing, "rooms follow a revocation that was interrupted");
+            tracing::info!(%user, ?missing, "resumed an interrupted revocation and rotated the room keys");
         }
         *seen = waiting;
     }
 }
 
 fn later(shard: GroupId, failure: &crate::service::Failure) -> String {
-    format!("rooms of shard {shard} still take messages with the old keys, but soon will not: {}", failure.message)
+    format!(
+        "rooms of shard {shard} still accept messages encrypted with the old keys; the cluster will finish the \
+             key rotation later: {}",
+        failure.message
+    )
 }

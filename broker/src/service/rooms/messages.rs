@@ -67,7 +67,7 @@ impl<E: Env> Service<E> {
             if request.ttl_ms > 0 {
                 let subject = &access.row.subject;
                 let message =
-                    format!("publish: {subject} is ephemeral and stores no messages; leave the time to live out");
+                    format!("publish: {subject} is ephemeral and stores no messages; publish without a time to live");
                 return Err(Failure::invalid(message));
             }
             if request.messages.iter().any(|message| message.part) {
@@ -213,13 +213,13 @@ pub(in crate::service) fn check_position(row: &RoomRow, from: u64) -> Outcome<()
 fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
     let reaches = match floor <= head {
         true => format!("reaches from {floor} to {head}"),
-        false => format!("holds no entry, the next one is {floor}"),
+        false => format!("holds no entry (the next sequence number is {floor})"),
     };
     let remedy = match from < floor {
         true => "earlier entries are not kept; start from the earliest",
         false => "the room has not reached that sequence; start from the latest",
     };
-    let message = format!("the timeline of {subject} {reaches}; found sequence {from} in the request: {remedy}");
+    let message = format!("the timeline of {subject} {reaches}, but the request asks for sequence {from}: {remedy}");
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)
 }
 

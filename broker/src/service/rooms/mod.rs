@@ -104,7 +104,8 @@ impl<E: Env> Service<E> {
     /// the caller may not read, and its subject must not be disclosed.
     fn subject_of(&self, room: RoomId) -> Outcome<Subject> {
         let row = self.shards().meta().view(|machine| machine.directory(room));
-        let row = row.ok_or_else(|| Failure::invalid("page_token: unknown; list from the beginning"))?;
+        let row =
+            row.ok_or_else(|| Failure::invalid("page_token: the token is unknown; list again from the first page"))?;
         Ok(row.subject.parse()?)
     }
 
@@ -235,7 +236,7 @@ impl<E: Env> Service<E> {
         if until_acked {
             self.needs_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL).await?;
             if !policy.persist {
-                return Err(Failure::invalid("policy: an ephemeral room keeps no entries; leave until_acked out"));
+                return Err(Failure::invalid("policy: an ephemeral room keeps no entries; do not set until_acked"));
             }
         }
         match policy {
@@ -261,7 +262,7 @@ impl<E: Env> Service<E> {
         self.standing(user, device).await?;
         if self.known_user(user)?.user_key != proof.user_key {
             return Err(Failure::forbidden(format!(
-                "roster event: its proof has another user key than the cluster has for {user}"
+                "roster event: the user key in its proof differs from the key that the cluster has for {user}"
             )));
         }
         Ok(())
@@ -275,8 +276,10 @@ impl<E: Env> Service<E> {
         }
         let found = sha256(&self.known_user(&user)?.user_key);
         if event.subject_key_fingerprint != found[..] {
-            let message =
-                format!("add {user}: the pinned key fingerprint is not that of the user's key; re-read the user");
+            let message = format!(
+                "add {user}: the pinned key fingerprint does not match the user's current key; fetch the user \
+                         again"
+            );
             return Err(Failure::new(ErrorCode::Invalid, message));
         }
         Ok(())

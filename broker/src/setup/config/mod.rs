@@ -367,13 +367,17 @@ impl NodeFile {
         }
         nodes.sort_by_key(|node| node.id);
         if nodes.first().is_none_or(|node| node.id.0 == 0) || nodes.windows(2).any(|pair| pair[0].id == pair[1].id) {
-            return Err(value("cluster.node.id", "0, none or one twice".into(), "a number above 0 for each node"));
+            return Err(value(
+                "cluster.node.id",
+                "no node, an id of 0 or a duplicate id".into(),
+                "a unique number above 0 for each node",
+            ));
         }
         if !(1..=SHARDS_MAX).contains(&self.cluster.shards) {
             return Err(value("cluster.shards", self.cluster.shards.to_string(), &format!("1 to {SHARDS_MAX}")));
         }
         if !nodes.iter().any(|node| node.id.0 == self.node_id) {
-            return Err(value("node_id", self.node_id.to_string(), "a node of [[cluster.node]]"));
+            return Err(value("node_id", self.node_id.to_string(), "the id of a node listed in [[cluster.node]]"));
         }
         Ok(Plan { cluster, shards: self.cluster.shards, nodes })
     }
@@ -400,7 +404,7 @@ impl NodeFile {
             Some(wrong) => Err(ConfigError::Value {
                 key: "quic.initial_mtu".into(),
                 found: wrong.to_string(),
-                expected: format!("{MTU_MIN} to {MTU_MAX} bytes, or no such key"),
+                expected: format!("{MTU_MIN} to {MTU_MAX} bytes (or leave the key out)"),
             }),
         }
     }
@@ -446,7 +450,7 @@ pub fn read_sign_key(path: &Path) -> Result<SigningKey, tls::TlsError> {
     hex::decode_to_slice(text.trim(), &mut *seed).map_err(|_| tls::TlsError::Pem {
         path: path.into(),
         expected: "64 hexadecimal digits, not a certificate or key",
-        cause: "they are not there".into(),
+        cause: "the file has different content".into(),
     })?;
     Ok(SigningKey::from_bytes(&seed))
 }

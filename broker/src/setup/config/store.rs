@@ -96,8 +96,8 @@ impl StoreSection {
         };
         if reserve_bytes < wal_file_bytes {
             return wrong(format!(
-                "at least store.wal_file_bytes, which is {wal_file_bytes}: without room for another file of the log \
-                 not even a vote is written; leave it out, and it is {RESERVE_FILES} files or more"
+                "at least store.wal_file_bytes, which is {wal_file_bytes}, because the node cannot even record a vote \
+                 without space for another log file; omit the key to reserve at least {RESERVE_FILES} files"
             ));
         }
         if reserve_bytes > low_bytes {

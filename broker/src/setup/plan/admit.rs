@@ -29,7 +29,7 @@ pub fn admit(
     ledger.check_new(&host, replaces)?;
     let found = application.sign_key.len();
     let Ok(sign_key) = application.sign_key[..].try_into() else {
-        return invalid("the host's sign key", format!("{found} bytes"), "32");
+        return invalid("the host's signing key", format!("{found} bytes"), "32");
     };
     let certificates = certified(application, &ledger, id, &host.host, out)?;
     let node = plan_node(&host, id, sign_key);
@@ -47,7 +47,7 @@ pub fn certify(application: &NodeApplication, name: &str, out: &Path) -> Result<
     let ledger = Ledger::load(out)?;
     let Some((_, id, host)) = ledger.hosts().find(|(known, ..)| *known == name) else {
         let names: Vec<&str> = ledger.hosts().map(|(name, ..)| name).collect();
-        return invalid("the node", format!("{name:?}"), &format!("one of the plan: {}", names.join(", ")));
+        return invalid("the node", format!("{name:?}"), &format!("a node of the plan: {}", names.join(", ")));
     };
     let certificates = certified(application, &ledger, NodeId(id), host, out)?;
     let files = certificates.into_iter().map(file).collect();

@@ -222,8 +222,8 @@ impl Ledger {
         if known(&host.name) {
             return invalid(
                 "the new node's name",
-                format!("{:?}, which was minted before", host.name),
-                "one of its own",
+                format!("{:?}, which this plan has already used", host.name),
+                "a name that was never used",
             );
         }
         if let Some(replaces) = replaces.filter(|name| !known(name)) {
@@ -244,9 +244,8 @@ impl Ledger {
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
         let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
         let (name, address) = (&known.name, if known.peer == peer { peer } else { client });
-        let expected =
-            format!("an address of its own (--peer-port, --client-port, --admin-port), or --replaces {name}");
-        invalid("the new node's address", format!("{address}, which {name} has"), &expected)
+        let expected = format!("an unused address (--peer-port, --client-port, --admin-port), or --replaces {name}");
+        invalid("the new node's address", format!("{address}, which {name} already uses"), &expected)
     }
 
     /// Records a new node, in place of the one named `replaced`, if given.
@@ -261,22 +260,26 @@ impl Ledger {
     /// list cannot change it.
     fn agrees_with(&self, cluster: &ClusterFile) -> Result<(), PlanError> {
         if cluster.shards != self.shards {
-            let expected = format!("{}, which is fixed for the cluster's life", self.shards);
+            let expected = format!("{}, because the number of shards can never change", self.shards);
             return invalid("shards", cluster.shards.to_string(), &expected);
         }
         for known in &self.node {
             let (name, listed) = (&known.name, cluster.node.iter().find(|host| host.name == known.name));
-            let instead = format!("or another one in its place: --add NAME --host HOST --replaces {name}");
+            let instead = format!("or replace the node with --add NAME --host HOST --replaces {name}");
             match listed.map(|host| known.differs(host)) {
                 Some(_) if known.replaced => {
-                    return invalid("[[node]]", format!("{name:?}, which was replaced"), "a node that was not");
+                    return invalid(
+                        "[[node]]",
+                        format!("{name:?}, which was replaced"),
+                        "only nodes that have not been replaced",
+                    );
                 }
                 None if !known.replaced => {
-                    let expected = format!("{name:?}, which was minted, {instead}");
+                    let expected = format!("{name:?}, which is already in the plan; keep it in the list, {instead}");
                     return invalid("[[node]]", format!("no {name:?}"), &expected);
                 }
                 Some(Some((found, minted))) => {
-                    let expected = format!("{minted}, as it was minted, {instead}");
+                    let expected = format!("{minted}, as recorded in the plan; restore that value, {instead}");
                     return invalid(&format!("[[node]] {name:?}"), found, &expected);
                 }
                 Some(None) | None => {}

@@ -131,15 +131,17 @@ impl NewNode<'_> {
         };
         let then = match self.start {
             Start::Join => format!(
-                "The node asks the cluster to be taken in, and waits until an admin says so:\n  \
-                 unibusctl node add {name}                   beside the others, or\n  \
-                 unibusctl node replace OLD --with {name}    in the place of another one\n"
+                "The node asks to join the cluster, and waits until an admin runs one of:\n  \
+                 unibusctl node add {name}                   to add it to the existing nodes\n  \
+                 unibusctl node replace OLD --with {name}    to replace an existing node\n"
             ),
             Start::Restore => {
-                "The cluster goes on once most of its nodes run, with the users and admins that it had.\n".into()
+                "The cluster resumes once a majority of its nodes is running, with the users and admins from the \
+                 backup.\n"
+                    .into()
             }
-            Start::Form => "The cluster forms once all its nodes run. Then, on one of them, the first admin:\n  \
-                      unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub\n"
+            Start::Form => "The cluster forms once all its nodes run. Then add the first admin on one of them:\n  \
+                            unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub\n"
                 .into(),
         };
         // The package's own unit lets the node write below the default directory alone.
@@ -148,18 +150,19 @@ impl NewNode<'_> {
             false => format!("install -m 644 {INSTALLED}/unibus-node.service /etc/systemd/system/\n  "),
         };
         format!(
-            "unibus node {name} of cluster {}. This folder holds private keys.\n\n\
-             On its host, as root, with the package unibus installed and this folder as {INSTALLED}:\n  \
-             {moved}{own_unit}systemctl enable --now unibus-node\n\n\
-             Without the package, with unibus-node in /usr/local/bin:\n  \
+            "unibus node {name} of cluster {}. This folder holds private keys.\n\
+             \nOn its host, as root, with the package unibus installed and this folder as {INSTALLED}:\n  \
+             {moved}{own_unit}systemctl enable --now unibus-node\n\
+             \nWithout the package, with unibus-node in /usr/local/bin:\n  \
              useradd --system --home-dir {INSTALLED} --shell /usr/sbin/nologin unibus\n  \
              chown -R root:unibus {INSTALLED} && chmod 1770 {INSTALLED} && chmod 640 {INSTALLED}/node.toml\n  \
              chown unibus {INSTALLED}/*.crt {INSTALLED}/*.key\n  \
              {moved}unibus-node check-config {INSTALLED}/node.toml\n  \
              install -m 644 {INSTALLED}/unibus-node.service /etc/systemd/system/\n  \
-             systemctl enable --now unibus-node\n\n\
-             All of it belongs to root. The node can change its certificates and its data, nothing else.\n\
-             curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\n{}\n{then}",
+             systemctl enable --now unibus-node\n\
+             \nThe folder belongs to root. The node can change only its certificates and its data.\n\
+             curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\
+             \n{}\n{then}",
             self.plan.cluster,
             self.firewall()
         )

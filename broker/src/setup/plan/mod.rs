@@ -169,7 +169,7 @@ pub enum PlanError {
         why: String,
     },
     /// The output exists. A plan is never overwritten, as its keys may be in use.
-    #[error("{} exists already and is never overwritten: name another directory with --out, or remove it", .0.display())]
+    #[error("{} exists already and is never overwritten: choose another --out, or remove it", .0.display())]
     OutputExists(PathBuf),
     /// The folder of the authorities is incomplete.
     #[error("read {}: {cause}; the plan's own `ca` folder is needed to add a node", path.display())]
@@ -216,7 +216,7 @@ impl Host {
         let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         let has_letter = self.name.chars().any(|c| c.is_ascii_lowercase());
         if !has_letter || self.name.len() > 32 || !self.name.chars().all(word) || self.name == "ca" {
-            let expected = "1 to 32 of a-z 0-9 -, with a letter, other than \"ca\"";
+            let expected = "1 to 32 characters from a-z 0-9 -, including at least one letter, and not \"ca\"";
             return invalid("name", format!("{:?}", self.name), expected);
         }
         let host = |key, text: &str| address::host(text).map_err(|why| Problem { key, node: None, why });
@@ -224,11 +224,11 @@ impl Host {
             [("peer_port", self.peer_port), ("client_port", self.client_port), ("admin_port", self.admin_port)]
         {
             if port == 0 {
-                return invalid(key, "0".into(), "1 to 65535: others must know it");
+                return invalid(key, "0".into(), "1 to 65535, because others must know the port in advance");
             }
         }
         if self.data_dir.as_os_str().is_empty() || self.data_dir.starts_with("~") {
-            let expected = "a path from the root, such as /var/lib/unibus: ~ is not expanded in a file";
+            let expected = "an absolute path such as /var/lib/unibus; ~ is not expanded in a file";
             return invalid("data_dir", format!("{:?}", self.data_dir.display()), expected);
         }
         let peer_host = self.peer_host.as_deref().map(|text| host("peer_host", text)).transpose()?;
@@ -308,7 +308,7 @@ impl ClusterFile {
             let host = host.canonical().map_err(|problem| problem.of(at))?;
             if !names.insert(host.name.clone()) {
                 let found = format!("{:?} twice", host.name);
-                return Err(Problem::new("name", found, "a name of its own for each node").of(at));
+                return Err(Problem::new("name", found, "a unique name for each node").of(at));
             }
             // Peers use UDP; the TCP listeners of a host share its ports.
             let places = [
@@ -319,7 +319,7 @@ impl ClusterFile {
             for (key, protocol, address, port) in places {
                 if !ports.insert((protocol, address.to_owned(), port)) {
                     let found = format!("port {port} of {address} twice");
-                    return Err(Problem::new(key, found, "one of its own for each node of a host").of(at));
+                    return Err(Problem::new(key, found, "a different port for each listener on the same host").of(at));
                 }
             }
             node.push(host);
@@ -331,9 +331,16 @@ impl ClusterFile {
     pub fn warnings(&self) -> Vec<String> {
         let survives = self.node.len().saturating_sub(1) / 2;
         match self.node.len() {
-            1 => vec!["one node: when it is lost, everything is lost; three survive the loss of any one".into()],
+            1 => vec![
+                "the cluster has only one node: if it is lost, all data is lost; three nodes survive the loss \
+                       of any one"
+                    .into(),
+            ],
             even if even % 2 == 0 => {
-                vec![format!("{even} nodes survive the loss of {survives}, no more than {} do", even - 1)]
+                vec![format!(
+                    "{even} nodes survive the loss of {survives}, which is no better than with {} nodes",
+                    even - 1
+                )]
             }
             _ => Vec::new(),
         }

@@ -25,11 +25,11 @@ const PURPOSES: [&str; 2] = ["peer", "client"];
 /// A step of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Renewal {
-    /// Issue new certificates for all nodes; from the new authorities, if there are any
+    /// Issue new certificates for all nodes, signed by the new authorities if any were created
     Certificates,
-    /// Create new authorities, trusted beside the old ones; they issue nothing yet
+    /// Create new certificate authorities, which are trusted alongside the old ones but issue no certificates yet
     Authorities,
-    /// Stop trusting authorities that no longer issue certificates
+    /// Stop trusting the old authorities, which no longer issue certificates
     Retire,
 }
 
@@ -45,7 +45,8 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
     let now = SystemTime::now();
     match what {
         Renewal::Authorities if generations.len() > 1 => {
-            let expected = "one: first --renew certificates, then --renew retire";
+            let expected =
+                "one; finish the current replacement first, with --renew certificates and then --renew retire";
             return super::extend::invalid(
                 "--renew authorities",
                 format!("{} generations", generations.len()),

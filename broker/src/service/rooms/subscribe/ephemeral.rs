@@ -25,7 +25,7 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         let subject = &access.row.subject;
-        let found = if self.until_end { "no end to stop at" } else { "nothing from before" };
+        let found = if self.until_end { "no end to stop at" } else { "no earlier messages" };
         Err(Failure::invalid(format!(
             "room {subject} is ephemeral and stores no messages, so it has {found}; subscribe from the latest, without \
              an end"
