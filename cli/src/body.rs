@@ -33,7 +33,8 @@ fn check(body: Vec<u8>) -> Result<Vec<u8>> {
         return Ok(body);
     }
     let message = format!("the message exceeds the {} MiB limit", BODY_BYTES_MAX >> 20);
-    Err(Failure::of_code(ErrorCode::Invalid, message).remedy("unibusctl blob put SUBJECT FILE takes any size"))
+    Err(Failure::of_code(ErrorCode::Invalid, message)
+        .remedy("to send larger data, store it as a file: unibusctl blob put SUBJECT FILE"))
 }
 
 /// Returns whether standard input is a pipe, a socket or a file, and neither a terminal nor /dev/null.

@@ -37,7 +37,7 @@ Exit codes:
   5    unavailable: nothing happened, a retry is safe
   6    outcome unknown: retry only with the same message id, as the error says
   130  interrupted by Ctrl-C
-  `check` alone: 0 ok, 1 warning, 2 critical, 3 unknown (as Nagios wants it)";
+  `check` only: 0 ok, 1 warning, 2 critical, 3 unknown (the Nagios convention)";
 
 impl Exit {
     /// The exit code that an [`ErrorCode`] leads to.
@@ -211,28 +211,31 @@ fn retry_word(retry: Retry) -> &'static str {
 }
 
 /// The remedy for a change whose outcome is unknown.
-const LOOK_FIRST: &str =
-    "look whether it holds before you run it again; unibusctl status shows what the cluster waits for";
+const LOOK_FIRST: &str = "check whether the change took effect before you run the command again; `unibusctl status` \
+                          shows what the cluster is waiting for";
 
 /// The remedy that fits every error with this code. A known situation has a better one.
 fn remedy(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
         ErrorCode::Unauthenticated => {
-            "unibusctl profile show names the identity that signs in; an admin sees with `unibusctl user list` whether that user is active"
+            "`unibusctl profile show` shows which identity you sign in with; an admin can check with `unibusctl user \
+             list` whether that user is active"
         }
         ErrorCode::Forbidden => {
-            "unibusctl profile show names who signs in; an admin of the room (room member role) or of the cluster (user role, \
-             user reinstate) can permit it"
+            "`unibusctl profile show` shows which user you sign in as; ask an admin of the room (`room member role`) \
+             or of the cluster (`user role`, `user reinstate`) for the permission"
         }
         ErrorCode::RoomNotFound => {
-            "unibusctl room list shows the rooms that you may read; a room's admin lets you in with: unibusctl room member add \
-             ROOM USER"
+            "unibusctl room list shows the rooms that you may read; an admin of the room can add you with: unibusctl \
+             room member add ROOM USER"
         }
         ErrorCode::UserNotFound => "unibusctl user list",
         ErrorCode::ConsumerNotFound => "unibusctl consumer list SUBJECT",
-        ErrorCode::DeviceNotFound => "unibusctl device list, on another device of the same user, lists the devices",
+        ErrorCode::DeviceNotFound => {
+            "to list the devices, run `unibusctl device list` on another device of the same user"
+        }
         ErrorCode::NoLeader | ErrorCode::NotLeader => {
-            "unibusctl status shows what the cluster waits for; then run the same command again"
+            "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same command again"
         }
         ErrorCode::Unreachable => {
             "unibusctl profile show lists the addresses that were tried: are these nodes running? A profile may name several"
@@ -240,11 +243,13 @@ fn remedy(code: ErrorCode) -> Option<&'static str> {
         ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => {
             "wait a moment, then run the same command again"
         }
-        ErrorCode::DiskFull => "free space on the disk that is named or enlarge it, then run the same command again",
+        ErrorCode::DiskFull => "free space on the disk named above or enlarge it, then run the same command again",
         ErrorCode::OutcomeUnknown | ErrorCode::Internal => LOOK_FIRST,
         ErrorCode::OutOfRange => "unibusctl room info ROOM shows the lowest and the highest sequence",
-        ErrorCode::SequenceMismatch => "it was changed meanwhile: run the same command again",
-        ErrorCode::Corrupt => "unibusctl status names the node; its log names the file and the offset",
+        ErrorCode::SequenceMismatch => "another change was made at the same time; run the same command again",
+        ErrorCode::Corrupt => {
+            "unibusctl status shows which node is affected; that node's log gives the file and the offset"
+        }
         ErrorCode::Invalid
         | ErrorCode::AlreadyExists
         | ErrorCode::RoomClosed
@@ -285,7 +290,10 @@ mod tests {
         let failure = Failure::of_code(ErrorCode::OutcomeUnknown, "publish to ops.dpkg: answer lost").during("pub");
         let text = failure.to_text();
         assert!(text.starts_with("error: pub: publish to ops.dpkg: answer lost [OUTCOME_UNKNOWN]"), "{text}");
-        assert!(text.lines().last().is_some_and(|line| line.starts_with("  -> look whether it holds")), "{text}");
+        assert!(
+            text.lines().last().is_some_and(|line| line.starts_with("  -> check whether the change took effect")),
+            "{text}"
+        );
         let json = failure.to_json();
         assert_eq!(json["schema"], "unibus.cli.v1.error");
         assert_eq!(json["code"], "OUTCOME_UNKNOWN");

@@ -35,14 +35,17 @@ pub fn failure(error: &Error) -> Option<Failure> {
             format!("sudo chown -R \"$(id -un)\" '{}'   {found}", top(&path).display())
         }
         Some(io::ErrorKind::ReadOnlyFilesystem) => {
-            format!("make {dir} writable: each message of an encrypted room changes what is kept there")
+            format!(
+                "make {dir} writable, because the keys stored there are updated with each message of an encrypted room"
+            )
         }
         Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             format!("free space on the disk of {dir}, then run the same command again: df -h '{dir}'")
         }
-        Some(_) => format!("make {dir} a folder that can be written to, or name another place in XDG_DATA_HOME"),
+        Some(_) => format!("make {dir} a writable folder, or set XDG_DATA_HOME to another place"),
         None => format!(
-            "move {} away: the next run makes new keys; unibusctl key backup restore brings back what was readable",
+            "move {} elsewhere, so that the next run creates new keys; then run `unibusctl key backup restore` to \
+             read old messages again",
             path.display()
         ),
     };
@@ -83,7 +86,8 @@ pub async fn do_without<'a, T>(
     }
     let is_json = std::env::args_os().any(|argument| argument == "--json");
     Output::new(is_json).hint(format!(
-        "{}; {subject} is plaintext and needs none, but it was not checked whether it was an encrypted room before",
+        "{}; {subject} is plaintext and needs no keys, but without them this device cannot check whether the room \
+         used to be encrypted",
         error.message
     ));
     prepare(copy.dir.join("none")).await

@@ -146,7 +146,7 @@ pub fn retain_bytes(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(0),
         _ => match size(text)? {
-            0 => Err("found 0, expected bytes above zero, such as 64MiB or 1GiB, or none".into()),
+            0 => Err("found 0, expected a size above zero, such as 64MiB or 1GiB, or none".into()),
             bytes => Ok(bytes as u64),
         },
     }
@@ -185,7 +185,7 @@ pub fn size(text: &str) -> Result<usize, String> {
         .parse::<usize>()
         .ok()
         .and_then(|number| number.checked_mul(1usize.checked_shl(shift)?))
-        .ok_or_else(|| format!("found {text:?}, expected bytes, such as 1024, 64KiB or 1MiB"))
+        .ok_or_else(|| format!("found {text:?}, expected a size in bytes, such as 1024, 64KiB or 1MiB"))
 }
 
 /// Parses `earliest`, `latest` or a sequence.
@@ -232,7 +232,7 @@ pub fn profile_name(text: &str) -> Result<String, String> {
     if fits {
         Ok(text.into())
     } else {
-        Err(format!("found {text:?}, expected 1 to 64 of A-Z a-z 0-9 . _ -, not starting with a dot"))
+        Err(format!("found {text:?}, expected 1 to 64 characters from A-Z a-z 0-9 . _ -, not starting with a dot"))
     }
 }
 

@@ -71,8 +71,10 @@ pub fn secret(prompt: &str, is_one: impl Fn(&str) -> bool) -> Result<Zeroizing<S
 pub fn remedy(error: &FileError) -> String {
     match error {
         FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
-        FileError::Sealed { .. } => format!("run it on a terminal, or name a private file in {VARIABLE}"),
-        FileError::Passphrase { .. } => "try again; a passphrase that is lost cannot be restored".into(),
-        _ => "unibusctl identity new HANDLE makes one".into(),
+        FileError::Sealed { .. } => {
+            format!("run the command in a terminal, or set {VARIABLE} to a private file that contains the passphrase")
+        }
+        FileError::Passphrase { .. } => "try again; a lost passphrase cannot be recovered".into(),
+        _ => "to create an identity, run: unibusctl identity new HANDLE".into(),
     }
 }

@@ -59,7 +59,7 @@ impl Store {
     /// The user's own directory: `$XDG_CONFIG_HOME/unibus`, or else `~/.config/unibus`.
     pub fn of_user() -> Result<Self> {
         let dir = config_dir().ok_or_else(|| {
-            Failure::local("no home for profiles: neither XDG_CONFIG_HOME nor HOME is set")
+            Failure::local("cannot locate the profiles: neither XDG_CONFIG_HOME nor HOME is set")
                 .remedy("export HOME=/path/to/your/home")
         })?;
         Ok(Self { dir })
@@ -129,8 +129,10 @@ impl Store {
                     "unibusctl profile add NAME --identity FILE --ca FILE --node HOST:PORT   \
                      (or start a cluster here: unibus-node dev)",
                 ),
-            names => Failure::local(format!("no profile is chosen; there are: {}", names.join(", ")))
-                .remedy("unibusctl profile use NAME   (or --profile NAME for one command)"),
+            names => {
+                Failure::local(format!("no profile is selected; the available profiles are: {}", names.join(", ")))
+                    .remedy("unibusctl profile use NAME   (or --profile NAME for one command)")
+            }
         }
     }
 

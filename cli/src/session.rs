@@ -46,7 +46,7 @@ impl Session {
                 Some(address::host_port(node).map_err(|why| Failure::usage(format!("--node: {why}")))?)
             }
             [node] => Some(word(node)),
-            more => return Err(Failure::usage(format!("--node: found {} of them, expected one", more.len()))),
+            more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
         let store = Store::of_user()?;
         let chosen = store.choose(global.profile.as_deref())?;
@@ -57,7 +57,7 @@ impl Session {
         let nodes = chosen.profile.nodes.iter().map(|node| address::host_port(node));
         let nodes = nodes.collect::<std::result::Result<Vec<_>, _>>().map_err(|why| {
             Failure::local(format!("profile {:?}: nodes: {why}", chosen.name))
-                .remedy("unibusctl profile add creates it again")
+                .remedy("create the profile again with `unibusctl profile add`")
         })?;
         let nodes = ProfileNodes::of(&store.path(&chosen.name), &nodes);
         let config = nodes.config().pinned(pin).patience(global.timeout);
@@ -85,7 +85,9 @@ pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
 
 /// The folder with the keys of encrypted rooms.
 pub fn keys_dir() -> Result<PathBuf> {
-    let dir = data_dir().ok_or_else(|| Failure::local("keys: neither XDG_DATA_HOME nor HOME is set, expected one"))?;
+    let dir = data_dir().ok_or_else(|| {
+        Failure::local("cannot locate the keys of this device: neither XDG_DATA_HOME nor HOME is set")
+    })?;
     Ok(dir.join("keys"))
 }
 
@@ -140,8 +142,9 @@ async fn tell(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Outp
                 out.hint(format!("waiting: {} [{}]", why.message, why.code));
             }
             ClientEvent::KeysSetBack => out.hint(
-                "the keys of this device for encrypted rooms were restored from a copy, lost, or are in use elsewhere as \
-                 well: it has made new ones, and asks the senders for what it cannot read",
+                "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
+                 elsewhere; the device has created new keys, and will ask senders for the keys of messages that it \
+                 cannot read",
             ),
             ClientEvent::FailedOver { from, to, why } if verbose => {
                 out.hint(failover(&client, &from, &to, &why));
@@ -198,20 +201,22 @@ impl From<Error> for Failure {
         }
         match (error.situation, error.outcome, failure.happened) {
             (Situation::WrongTime, ..) => failure.remedy(format!(
-                "set the clock of this machine, which shows {}, and run the same command again; if it is right, the nodes' \
-                 certificates have expired, and an operator must renew them",
+                "set the clock of this machine, which shows {}, and run the same command again; if the clock is \
+                 correct, the nodes' certificates have expired, and an operator must renew them",
                 rfc3339(now_ms())
             )),
             (Situation::OtherServer, ..) => failure.remedy(
-                "unibusctl profile show names the addresses and the certificate authority (ca); unibusctl profile add sets \
-                 others",
+                "unibusctl profile show lists the addresses and the certificate authority (ca) in use; change them \
+                 with unibusctl profile add",
             ),
             // An earlier attempt may have taken effect.
             (_, Outcome::Unknown, Happened::No) => Self { exit: Exit::Unknown, retry: "same_id", ..failure }.in_doubt(),
             // Only this is certain of the whole call: it was not sent.
             (_, Outcome::None, Happened::Unknown) => {
-                Self { exit: Exit::Unavailable, retry: "safe", happened: Happened::No, ..failure }
-                    .remedy("unibusctl status shows what the cluster waits for; then run the same command again")
+                Self { exit: Exit::Unavailable, retry: "safe", happened: Happened::No, ..failure }.remedy(
+                    "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same \
+                     command again",
+                )
             }
             _ => failure,
         }
@@ -247,14 +252,16 @@ pub fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> R
         return Ok(());
     }
     Err(Failure::local(format!("not confirmed: found {:?}, expected {name:?}; nothing was changed", answer.trim()))
-        .remedy("--yes answers the question"))
+        .remedy("add --yes to confirm without a prompt"))
 }
 
 /// Like [`confirm`], for messages that nobody can bring back: without a terminal to ask on, it needs `--yes`.
 pub fn confirm_loss(global: &Global, out: Output, consequence: &str, name: &str) -> Result<()> {
     let can_ask = out.err_tty && io::stdin().is_terminal();
     if !can_ask && !global.yes {
-        return Err(Failure::usage(format!("{consequence}: found no terminal to ask on, expected --yes")));
+        return Err(Failure::usage(format!(
+            "{consequence}: this needs confirmation, but there is no terminal to ask on; add --yes"
+        )));
     }
     confirm(global, out, consequence, name)
 }

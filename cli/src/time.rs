@@ -129,11 +129,13 @@ impl Moment {
         let shown = |offset: Offset| offset.to_timestamp(local).map(|at| at.display_with_offset(offset).to_string());
         let note = match offset {
             AmbiguousOffset::Unambiguous { .. } => None,
-            AmbiguousOffset::Gap { .. } => Some(format!("{local} is left out by the clocks here: taken as {taken:.0}")),
+            AmbiguousOffset::Gap { .. } => {
+                Some(format!("{local} does not exist in this time zone because of a clock change; using {taken:.0}"))
+            }
             AmbiguousOffset::Fold { before, after } => {
                 let (first, second) = (shown(before).unwrap_or_default(), shown(after).unwrap_or_default());
                 let (taken, other) = if twice == Twice::First { (first, second) } else { (second, first) };
-                Some(format!("{local} comes twice here: taken as {taken}; the other one is {other}"))
+                Some(format!("{local} occurs twice in this time zone; using {taken}; the other one is {other}"))
             }
         };
         Ok((ms(taken), note))
@@ -203,8 +205,8 @@ mod tests {
         let (first, note) = understood("2026-10-25 02:30", Twice::First);
         let note = note.unwrap();
         assert_eq!(first, "2026-10-25T00:30:00.000Z");
-        assert!(note.contains("comes twice") && note.contains("+02:00;") && note.contains("+01:00"), "{note}");
+        assert!(note.contains("occurs twice") && note.contains("+02:00;") && note.contains("+01:00"), "{note}");
         assert_eq!(understood("2026-10-25 02:30", Twice::Second).0, "2026-10-25T01:30:00.000Z");
-        assert!(understood("2026-03-29 02:30", Twice::First).1.unwrap().contains("left out by the clocks"));
+        assert!(understood("2026-03-29 02:30", Twice::First).1.unwrap().contains("does not exist in this time zone"));
     }
 }

@@ -46,7 +46,7 @@ impl Waits {
     /// Records that the cluster has answered.
     pub fn over(&self) {
         if self.wait().take().is_some_and(|wait| wait.is_told) {
-            self.out.hint("the cluster answers again: going on");
+            self.out.hint("the cluster is answering again: going on");
         }
     }
 
@@ -102,15 +102,14 @@ fn note(wait: &mut Option<Wait>, why: &Error, now: Instant) -> Option<String> {
 fn words(client: &Client, event: ClientEvent, verbose: bool) -> Option<String> {
     match event {
         ClientEvent::KeysSetBack => Some(
-            "the keys of this device for encrypted rooms were restored from a copy, lost, or are in use elsewhere as well: it \
-             has made new ones, and asks the senders for what it cannot read"
+            "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
+             elsewhere; the device has created new keys, and will ask senders for the keys of messages that it \
+             cannot read"
                 .into(),
         ),
         ClientEvent::FailedOver { from, to, why } if verbose => Some(failover(client, &from, &to, &why)),
         ClientEvent::SignedIn { node } if verbose => Some(format!("signed in at {}", client.node_label(&node))),
-        ClientEvent::Resent { count: sent } if verbose => {
-            Some(format!("sent {} again", count(sent as u64, "message")))
-        }
+        ClientEvent::Resent { count: sent } if verbose => Some(format!("sent {} again", count(sent as u64, "message"))),
         _ => None,
     }
 }

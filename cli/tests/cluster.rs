@@ -190,7 +190,7 @@ fn checks_of_one_thing(dev: &Dev) {
         ("node n9", 3, "UNKNOWN: ", ""),
         ("cert", 0, "OK: ", "'n1 peer days'="),
         ("cert --days 99999", 2, "CRITICAL: ", "'n1 peer days'="),
-        ("--count 3 cert", 3, "UNKNOWN: --count belongs to", ""),
+        ("--count 3 cert", 3, "UNKNOWN: --count applies only to", ""),
     ];
     for (probe, code, begins, measures) in cases {
         let output = dev.sh(&format!("unibusctl check {probe}"));

@@ -61,7 +61,7 @@ impl<P: Platform> Backup<P> {
             match self.part(SNAPSHOT_PATIENCE).await? {
                 Part::Source(source) => self.record.source = Some(source),
                 Part::Group(group) => self.record.groups.push(group),
-                Part::Chunk(_) => return Err(Error::lost("the node sent bytes that nobody asked for")),
+                Part::Chunk(_) => return Err(Error::lost("the node sent data that was not requested")),
             }
             let shards = self.record.source.as_ref().map_or(0, |source| source.shards as usize);
             if self.record.groups.len() > shards {

@@ -45,7 +45,7 @@ impl Parts {
         nonce[19..23].copy_from_slice(&self.next.to_be_bytes());
         nonce[23] = is_last.into();
         let next = self.next.checked_add(1);
-        self.next = next.ok_or_else(|| Error::new(ErrorCode::Invalid, "blob: it is too large, allowed are 1 PiB"))?;
+        self.next = next.ok_or_else(|| Error::new(ErrorCode::Invalid, "blob: the file exceeds the 1 PiB limit"))?;
         Ok(XNonce::from(nonce))
     }
 
@@ -65,7 +65,7 @@ impl Parts {
 }
 
 fn altered(what: &str) -> Error {
-    Error::new(ErrorCode::Corrupt, format!("blob: {what}; do not use what was read of it"))
+    Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
 }
 
 /// Writes a blob into a room.
@@ -97,10 +97,10 @@ impl<P: Platform> Client<P> {
     /// Begins to read a blob of a room, as a message of that room describes it.
     pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
-        let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is none")) };
+        let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is malformed")) };
         let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
         if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(PART_BYTES as u64).max(1) {
-            return Err(altered("its size does not fit its parts"));
+            return Err(altered("its size does not match its number of parts"));
         }
         let download = Download::new(self.clone(), room.into(), blob.parts);
         Ok(BlobReader {
@@ -192,7 +192,7 @@ impl<P: Platform> BlobReader<P> {
             return if sum.as_ref() == &self.hash[..] {
                 Ok(None)
             } else {
-                Err(altered("a member has put another one there"))
+                Err(altered("its content does not match its hash, so a member has replaced it"))
             };
         }
         if self.fetched.is_empty() {

@@ -92,7 +92,7 @@ impl Unibus {
     }
 
     fn sealer(&self) -> Result<Sealer<TokioPlatform>, Error> {
-        let none = || invalid("keys", "neither XDG_DATA_HOME nor HOME is set; name a directory with keys_in");
+        let none = || invalid("keys", "neither XDG_DATA_HOME nor HOME is set; set a directory with keys_in");
         Ok(Sealer::new(self.client.clone(), self.keys.as_deref().ok_or_else(none)?))
     }
 

@@ -6,13 +6,13 @@ use std::io::{self, ErrorKind};
 use crate::error::Situation;
 
 /// The cause for a node whose certificate has another issuer.
-const UNKNOWN_AUTHORITY: &str = "its certificate is not from the certificate authority that this client trusts; \
-                                 give the client CA of this cluster";
+const UNKNOWN_AUTHORITY: &str = "its certificate is not from the certificate authority that this client trusts; use \
+                                 this cluster's client CA certificate";
 
 /// The cause for a certificate that is not valid at this machine's time.
 const WRONG_TIME: &str = "its certificate is expired or not yet valid by this machine's clock";
 
-const NO_TLS: &str = "what answers there does not speak TLS; is it the client port of a node?";
+const NO_TLS: &str = "the server at this address does not speak TLS; is it the client port of a node?";
 
 /// Messages of the layers below for a closed connection; rustls adds the address of its manual.
 const GONE: [&str; 3] = ["broken pipe", "connection closed", "peer closed connection"];

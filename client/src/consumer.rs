@@ -177,7 +177,12 @@ impl<P: Platform> Client<P> {
     /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
     /// settings.
     async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
-        self.check_level(&format!("consumer {name}"), PARTIAL_LEVEL, "change a consumer in part, nor move it").await
+        self.check_level(
+            &format!("consumer {name}"),
+            PARTIAL_LEVEL,
+            "change individual settings of a consumer or move it",
+        )
+        .await
     }
 
     /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
@@ -251,7 +256,8 @@ impl<P: Platform> Consumer<P> {
             let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
             // Work must not be done for a message of another room, which more users may write to.
             if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
-                let message = format!("consumer {}: the node hands out what is of room {}", self.name, other.subject);
+                let message =
+                    format!("consumer {}: the node delivered a message of the wrong room {}", self.name, other.subject);
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             if answer.confirm {
@@ -328,7 +334,7 @@ impl<P: Platform> Consumer<P> {
 }
 
 fn no_consumer() -> Error {
-    Error::new(ErrorCode::VersionSkew, "put consumer: the answer has no consumer")
+    Error::new(ErrorCode::VersionSkew, "put consumer: the node's response contains no consumer")
 }
 
 /// Combines consecutive sequences into one settlement each.

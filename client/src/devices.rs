@@ -116,8 +116,8 @@ impl<P: Platform> Client<P> {
         let identity = self.identity();
         identity.user_signer().ok_or_else(|| {
             let message = format!(
-                "device {} does not have the key of {}, which signs devices and backups; use the user's first identity \
-                 file",
+                "device {} does not have the key of {}, which signs devices and backups; use the user's original \
+                 identity file",
                 identity.device_id(),
                 identity.handle
             );

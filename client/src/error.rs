@@ -100,7 +100,10 @@ impl Error {
         if self.outcome == Outcome::Unknown {
             return self;
         }
-        let message = format!("an attempt had no answer and may have been carried out; the next one: {}", self.message);
+        let message = format!(
+            "an attempt got no answer and may have been carried out; the next attempt failed: {}",
+            self.message
+        );
         Self { message, outcome: Outcome::Unknown, ..self }
     }
 

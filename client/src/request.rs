@@ -226,8 +226,8 @@ impl<P: Platform> Client<P> {
             count => format!("{count} consumers, whose workers"),
         };
         let message = format!(
-            "room {room} is stored and has {consumers} would be handed the question and the answer as jobs; nothing was asked. \
-             Expected an ephemeral room, or one without consumers"
+            "room {room} is stored and has {consumers} would receive the request and the reply as jobs; nothing was \
+             asked. Use an ephemeral room, or one without consumers"
         );
         Err(Error::new(ErrorCode::Invalid, message))
     }
@@ -262,7 +262,8 @@ impl<P: Platform> Requester<P> {
         let offer = talk.ask(ask, ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
         let Some(Received { user, device, producer, .. }) = offer else {
             let message = format!(
-                "no replier offered to answer within {patience:?}: none is running or free, or the links need more time"
+                "no replier offered to answer within {patience:?}: none is running or free, or the timeout is too \
+                 short for the network"
             );
             return Err(Error::new(ErrorCode::Overloaded, message));
         };
@@ -279,7 +280,7 @@ impl<P: Platform> Requester<P> {
         };
         let answer = talk.ask(request, REQUEST_AGAIN, ends, is_answer).await?;
         let message = answer.ok_or_else(|| {
-            Error::lost(format_args!("{user} offered to answer, and has not done so within {patience:?}"))
+            Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}"))
         })?;
         let failed = message.header(FAILED).is_some();
         if let Some(rest) = message.body.get(shown..).filter(|rest| !failed && !rest.is_empty()) {

@@ -93,7 +93,13 @@ impl RoomPublisher {
         }
         let [message] = <[Message; 1]>::try_from(messages).map_err(|messages| {
             let found = messages.len();
-            Error::new(ErrorCode::Invalid, format!("found {found} messages under one key in an encrypted room"))
+            Error::new(
+                ErrorCode::Invalid,
+                format!(
+                    "found {found} messages with one idempotency key, but an encrypted room allows only one message \
+                     per key"
+                ),
+            )
         })?;
         for _ in 0..ATTEMPTS_MAX {
             let publisher = self.keyed(key, kept)?.go_on().opened_within(PRODUCER_LIFETIME).open().await?;
@@ -107,7 +113,12 @@ impl RoomPublisher {
                 answer => return answer.map(|ack| vec![ack]),
             }
         }
-        Err(Error::new(ErrorCode::Overloaded, format!("{ATTEMPTS_MAX} requests with this key came between")))
+        Err(Error::new(
+            ErrorCode::Overloaded,
+            format!(
+                "gave up after {ATTEMPTS_MAX} conflicts with concurrent requests that use the same idempotency key"
+            ),
+        ))
     }
 
     /// A publisher for the messages of a key.

@@ -136,7 +136,7 @@ impl<P: Platform> Client<P> {
     pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
         let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
         let answer = self.core.get_room(&self.core.target(Target::Any), request).await?;
-        answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the answer has no room"))
+        answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the node's response contains no room"))
     }
 
     /// A page of the rooms that the caller may read, by subject, and the token of the next page. An empty token

@@ -126,7 +126,10 @@ impl<P: Platform> RoomsConsumer<P> {
             }
         }
         let Some(oldest) = self.oldest.clone() else {
-            let message = format!("consumer {}: you have none of that name in the rooms of {}", self.name, self.filter);
+            let message = format!(
+                "consumer {}: you have no consumer with that name in any room that matches {}",
+                self.name, self.filter
+            );
             return Err(Error::new(ErrorCode::ConsumerNotFound, message));
         };
         for (id, created_ms) in missing {

@@ -54,7 +54,8 @@ impl TokioPlatform {
     pub fn from_ca_file(path: &Path) -> Result<Self, Error> {
         let read = || Ok::<_, std::io::Error>(text::decode(&std::fs::read(path)?)?);
         let pem = read().map_err(|error| {
-            let message = format!("certificate authority {}: {error}; give the cluster's client CA", path.display());
+            let message =
+                format!("certificate authority {}: {error}; use the cluster's client CA certificate", path.display());
             Error::new(ErrorCode::Invalid, message)
         })?;
         Ok(Self::new(&*text::pem(&pem)))

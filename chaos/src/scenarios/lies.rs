@@ -143,7 +143,12 @@ impl<'a> Scene<'a> {
                 *answer = other.clone();
             }
         });
-        self.refuses("another key of bob", &self.stranger("key"), "another one than the room's admins signed").await?;
+        self.refuses(
+            "another key of bob",
+            &self.stranger("key"),
+            "different key for this user than the one the room's admins signed",
+        )
+        .await?;
 
         let mallory = self.mallory.clone();
         self.liar.tell("ClaimKeys", move |answer: &mut ClaimKeysResponse| {
@@ -199,7 +204,7 @@ impl<'a> Scene<'a> {
         });
         let fetched = self.alice.consumer(&self.subject, name).fetch(10, Duration::from_secs(5)).await;
         self.liar.be_honest();
-        Ok(self.judge("work from another room", fetched, "the node hands out what is of room ops.plain"))
+        Ok(self.judge("work from another room", fetched, "the node delivered a message of the wrong room ops.plain"))
     }
 
     /// Validly signed rosters that make eve, a user of the cluster, a reader. Each is shown to a new program of alice's
@@ -217,13 +222,13 @@ impl<'a> Scene<'a> {
         let program = self.stranger("alice");
         for lie in ["an invented roster", "an invented roster, at the second attempt"] {
             show(invented.clone());
-            self.refuses(lie, &program, "another creation").await?;
+            self.refuses(lie, &program, "creation event differs").await?;
         }
         show(invented);
         self.judge(
             "an invented roster as a restore",
             program.restored_roster(&self.subject).await,
-            "another creation",
+            "creation event differs",
         )?;
         show(Vec::new());
         self.refuses("an empty roster", &program, "found no event").await?;

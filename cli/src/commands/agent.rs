@@ -76,9 +76,9 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
     };
     out.either("agent", value, || format!("{name}\t{inbox}\t{outbox}"))?;
     out.hint(format!(
-        "{file} is its identity (secret, mode 0600), {name} its profile\n\
-         next, in the agent's host: {{\"mcpServers\": {{\"unibus\": {{\"command\": \"unibusctl\", \"args\": [\"--profile\", \
-         \"{name}\", \"mcp\"]}}}}}}"
+        "the agent's identity file is {file} (secret, mode 0600), and its profile is {name}\nnext: add this to the \
+         configuration of the agent's MCP client: {{\"mcpServers\": {{\"unibus\": {{\"command\": \"unibusctl\", \
+         \"args\": [\"--profile\", \"{name}\", \"mcp\"]}}}}}}"
     ));
     Ok(())
 }

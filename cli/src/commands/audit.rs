@@ -55,7 +55,8 @@ fn describe(entry: &AuditEntry) -> Value {
 
 async fn verify(client: &Client, out: Output) -> Result<()> {
     let broken = |why: String| {
-        Failure::local(format!("audit verify: {why}")).remedy("unibusctl verify says whether the nodes agree on it")
+        Failure::local(format!("audit verify: {why}"))
+            .remedy("run `unibusctl verify` to check whether all nodes hold the same audit log")
     };
     let (mut from, mut checked, mut last) = (0, 0_u64, None::<AuditEntry>);
     let head_hash = loop {
@@ -78,6 +79,9 @@ async fn verify(client: &Client, out: Output) -> Result<()> {
         || json!({ "head": checked, "hash": head_hash, "sound": true }),
         || format!("intact up to entry {checked}, hash {head_hash}"),
     )?;
-    out.hint("nothing was changed, removed or inserted; note the hash elsewhere, to check these entries again later");
+    out.hint(
+        "nothing was changed, removed or inserted; save the hash outside the cluster so that you can check these \
+         entries again later",
+    );
     Ok(())
 }

@@ -85,13 +85,15 @@ async fn get(client: &Client, id: &MessagePlace, to: Option<&Path>, global: &Glo
     let mut opener = Opener::new(sealer(client.clone())?);
     let found = message_at(client, &mut opener, id, &step, global.timeout).await?;
     if let Some(refusal) = found.refusal {
-        let message = format!("{step}: its message cannot be read: {refusal} [{}]", refusal.as_str());
+        let message = format!("{step}: the file's message cannot be read: {refusal} [{}]", refusal.as_str());
         return Err(Failure::of_code(ErrorCode::Forbidden, message)
             .remedy(format!("unibusctl explain {} {}", id.subject, id.sequence)));
     }
     let none = || {
-        Failure::local(format!("{step}: the message there names no blob"))
-            .remedy(format!("unibusctl sub {} --from earliest --until-end shows those that do", id.subject))
+        Failure::local(format!("{step}: that message does not contain a file")).remedy(format!(
+            "to find the messages that contain files, run: unibusctl sub {} --from earliest --until-end",
+            id.subject
+        ))
     };
     let blob = found.message.blob().ok_or_else(none)?;
     let mut target = Target::open(to, &blob.name, &step)?;
@@ -158,12 +160,12 @@ impl Target {
             Some(path) => path.to_owned(),
             None if is_plain(name) => name.into(),
             None => {
-                let message = format!("{step}: its name {name:?} is not a safe file name");
+                let message = format!("{step}: the stored name {name:?} is not a safe file name");
                 return Err(Failure::local(message).remedy("add --out FILE"));
             }
         };
         if path.exists() {
-            let message = format!("{step}: {} exists, and is not overwritten", path.display());
+            let message = format!("{step}: {} already exists and was not overwritten", path.display());
             return Err(Failure::local(message).remedy("add --out ANOTHER_FILE"));
         }
         let mut partial = path.clone().into_os_string();

@@ -43,10 +43,13 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
     }
     for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
-        out.talk(format!("{} has not reported its certificates: it is down, or has an earlier version", node.name));
+        out.talk(format!("{} has not reported its certificates: it is down, or runs an earlier version", node.name));
     }
     if soon {
-        out.talk(format!("less than {SOON_DAYS} days left\nnext, where the plan is kept: unibusctl cert rotate"));
+        out.talk(format!(
+            "a certificate expires in less than {SOON_DAYS} days\nnext: run `unibusctl cert rotate` on the machine \
+             that has the folder from `unibus-node plan`"
+        ));
     }
     Ok(if soon { Exit::Failed } else { Exit::Done }.number())
 }
@@ -56,7 +59,7 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
     let nodes = client.list_nodes().await.during("cert rotate")?.nodes;
     let present: Vec<&str> = nodes.iter().filter(|node| is_member(node)).map(|node| node.name.as_str()).collect();
     if let Some(unknown) = args.nodes.iter().find(|node| !present.contains(&node.as_str())) {
-        return Err(Failure::usage(format!("no node {unknown:?}; the cluster has {}", present.join(", "))));
+        return Err(Failure::usage(format!("there is no node {unknown:?}; the cluster has {}", present.join(", "))));
     }
     let chosen = |name: &&&str| args.nodes.is_empty() || args.nodes.iter().any(|node| node == **name);
     let (mut done, mut failed) = (Vec::new(), None);
@@ -105,10 +108,12 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
         return Ok(());
     }
     let fresh = ca.with_extension("new");
-    fs::write(&fresh, format!("{trusted}{}", new.concat()))
-        .and_then(|()| fs::rename(&fresh, ca))
-        .map_err(|error| failed(ca, error).remedy("it needs the new authorities of the plan: run this as its owner"))?;
-    out.hint(format!("{} trusts the new authority as well", ca.display()));
+    fs::write(&fresh, format!("{trusted}{}", new.concat())).and_then(|()| fs::rename(&fresh, ca)).map_err(|error| {
+        failed(ca, error).remedy(
+            "the plan's new certificate authorities must be added to this file; run this command as the file's owner",
+        )
+    })?;
+    out.hint(format!("added the new certificate authority to {}", ca.display()));
     Ok(())
 }
 
@@ -133,7 +138,7 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client) -> Result<Vec
         }
         if begun.elapsed() > PATIENCE {
             return Err(Failure::local(format!(
-                "{step}: the node received the certificates but does not use them; its log says why"
+                "{step}: the node received the certificates but is not using them; see the node's log for the reason"
             )));
         }
         tokio::time::sleep(LOOK).await;

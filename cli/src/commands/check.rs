@@ -74,7 +74,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
     let checked = if let Some(probe) = &args.probe {
         match args.misplaced() {
             Some(option) => {
-                let message = format!("{option} belongs to `unibusctl check` alone, which tests the client path");
+                let message = format!("{option} applies only to `unibusctl check` without a subcommand");
                 Err(Failure::usage(message))
             }
             None => tokio::select! {
@@ -136,7 +136,7 @@ async fn once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict>
     let walked = tokio::time::timeout(global.timeout, walk).await;
     let Ok(latencies) = walked else {
         let done = steps.done.last().map_or("none", |(name, _)| name);
-        let message = format!("check: not done within {}; the last step done is: {done}", human(global.timeout));
+        let message = format!("check: not done within {}; the last completed step was: {done}", human(global.timeout));
         return Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"));
     };
     let latencies = latencies?;
@@ -176,7 +176,7 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
         latencies.push(back);
     }
     steps.done.push(("slowest acknowledgement (fsynced on a majority)", stored));
-    steps.done.push(("slowest message, there and back", received));
+    steps.done.push(("slowest message, round trip", received));
     publisher.close().await.during("close the publisher")?;
     if !args.encrypted {
         own_rooms::remove(&client, &subject).await;

@@ -323,7 +323,8 @@ impl Work<'_> {
             self.sink.flush()?;
             let subject = &self.desk.subject;
             self.out.hint(format!(
-                "sequence {sequence} cannot be opened yet [{}], and waits: unibusctl explain {subject} {sequence}",
+                "sequence {sequence} cannot be opened yet [{}], so it stays pending; for the reason, run: unibusctl \
+                 explain {subject} {sequence}",
                 refusal.as_str()
             ));
         }
@@ -412,7 +413,7 @@ impl Work<'_> {
                 // It could not write: the reader of the next run gets the message.
                 Err(_) if self.reader.as_ref().is_some_and(Reader::is_gone) => {
                     self.desk.release(&[sequence]).await?;
-                    self.out.hint("the reader of the command's output is gone: ended");
+                    self.out.hint("stopped, because the program reading the command's output has exited");
                     return Ok(Some(End::Unread));
                 }
                 Err(why) => self.fail(sequence, deliveries, &why).await?,
@@ -442,7 +443,7 @@ impl Work<'_> {
             Err(error) => {
                 // Another worker that can run it gets the message at once.
                 self.desk.release(&[message.sequence]).await?;
-                return Err(Failure::usage(format!("run {name:?}: {error}; expected a program that can be run")));
+                return Err(Failure::usage(format!("cannot run {name:?}: {error}; expected an executable program")));
             }
         };
         let beats = async {
@@ -495,8 +496,13 @@ impl Work<'_> {
             return Ok(());
         }
         let became = match is_last {
-            true => format!("set aside; to retry it: unibusctl consumer retry {subject} {name} {sequence}"),
-            false if deliveries >= most => format!("comes again, as {DEAD_MAX} are set aside already"),
+            true => {
+                format!("set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}")
+            }
+            false if deliveries >= most => format!(
+                "it will be delivered again, because the limit of {DEAD_MAX} messages set aside as dead letters is \
+                 reached"
+            ),
             false => "comes again".into(),
         };
         self.out.hint(format!("sequence {sequence} failed ({why}), {} of {most}: {became}", ordinal(deliveries)));
@@ -538,7 +544,9 @@ impl Work<'_> {
             left.push(format!("{} behind them", count(behind, "message")));
         }
         let remedy = match state.dead {
-            _ if state.paused => format!("it is paused: unibusctl consumer resume {subject} {name}"),
+            _ if state.paused => {
+                format!("the consumer is paused; to resume it: unibusctl consumer resume {subject} {name}")
+            }
             0 => format!("unibusctl consumer list {subject}"),
             _ => format!("unibusctl consumer retry {subject} {name}"),
         };

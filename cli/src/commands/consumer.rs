@@ -65,7 +65,7 @@ async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerNa
         }
     }
     if with.is_empty() {
-        let message = format!("consumer {name}: you have none of that name in a room of {rooms}");
+        let message = format!("consumer {name}: you have no consumer with that name in any room that matches {rooms}");
         let remedy = format!("unibusctl consumer put '{rooms}' {name} --from earliest");
         return Err(Failure::of_code(ErrorCode::ConsumerNotFound, message).remedy(remedy));
     }
@@ -83,7 +83,9 @@ fn line(rooms: &SubjectFilter, subject: &Subject, words: String) -> String {
 
 /// The refusal of a sequence beside a filter.
 fn own_sequences(sequence: u64, rooms: &SubjectFilter) -> Failure {
-    Failure::usage(format!("sequence {sequence}: each room of {rooms} has sequences of its own"))
+    Failure::usage(format!(
+        "sequence {sequence} is ambiguous: each room that matches {rooms} has its own sequence numbers"
+    ))
 }
 
 /// Creates or changes the consumer of a room, or of each room that a filter selects.
@@ -105,7 +107,8 @@ pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec
     let stored = rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist));
     let stored: Vec<Subject> = stored.filter_map(|room| room.subject.parse().ok()).collect();
     if stored.is_empty() {
-        let why = format!("{filter}: found no room that it selects and that stores messages, expected at least one");
+        let why =
+            format!("{filter}: found no room that matches this filter and stores messages, expected at least one");
         return Err(Failure::local(why).remedy("unibusctl room list shows the rooms that you may read"));
     }
     Ok(stored)
@@ -141,7 +144,8 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     out.either("consumer", value, || line(&args.rooms, subject, words))?;
     if args.from.is_some() && !moves && !answer.created {
         out.hint(format!(
-            "{name} of {subject} existed and keeps its position; to move it, name a sequence: --from SEQ"
+            "{name} of {subject} already existed and keeps its position; to move it, give a sequence number with \
+             --from SEQ"
         ));
     }
     if is_one {
@@ -156,7 +160,8 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
         Place::Earliest => Start::Earliest,
         Place::Latest => Start::Latest,
         Place::Sequence(sequence) if !is_one => {
-            return Err(own_sequences(sequence, rooms).remedy("name one room, or a time, `earliest` or `latest`"));
+            return Err(own_sequences(sequence, rooms)
+                .remedy("name one room instead of a filter, or give a time, `earliest` or `latest` as the position"));
         }
         Place::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
         Place::Time(moment) => Start::TimeMs(place::time_ms(client, "--to", moment, out).await?),
@@ -195,7 +200,7 @@ async fn pause(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, paus
 pub async fn find(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<Consumer> {
     let found = client.consumers(subject).await.during(format!("consumer {name} of {subject}"))?;
     found.into_iter().find(|consumer| consumer.name == name.as_str()).ok_or_else(|| {
-        let message = format!("consumer {name}: you have none of that name in {subject}");
+        let message = format!("consumer {name}: you have no consumer with that name in {subject}");
         Failure::of_code(ErrorCode::ConsumerNotFound, message)
             .remedy(format!("unibusctl consumer put {subject} {name} --from earliest"))
     })

@@ -69,25 +69,32 @@ impl Trust<'_> {
         match known.map(|known| (known.fingerprint == self.fingerprint, known.since_ms, known.verified_ms)) {
             _ if self.is_own => ("own", "it is your own".into()),
             Some((false, ..)) if let Some(key) = &self.replaced => {
-                ("replaced", format!("another one than before, {}; {COMPARE}", signed(key)))
+                ("replaced", format!("this key replaced the one that this device knew, {}; {COMPARE}", signed(key)))
             }
             Some((false, since, _)) => {
-                ("contradicted", format!("DO NOT BELIEVE IT: another one was seen first, on {}", rfc3339(since)))
+                ("contradicted", format!("DO NOT BELIEVE IT: a different key was seen first, on {}", rfc3339(since)))
             }
-            Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device on {}", rfc3339(at))),
+            Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device id on {}", rfc3339(at))),
             Some((true, _, None)) if let Some(key) = &self.replaced => {
-                ("seen", format!("believed since it took the place of another one, {}; {COMPARE}", signed(key)))
+                ("seen", format!("trusted because it replaced an earlier key, {}; {COMPARE}", signed(key)))
             }
-            Some((true, since, None)) => {
-                ("seen", format!("believed since it was seen first, on {}; compare: device verify", rfc3339(since)))
+            Some((true, since, None)) => (
+                "seen",
+                format!(
+                    "trusted because it was seen first, on {}; to verify it, use `unibusctl device verify`",
+                    rfc3339(since)
+                ),
+            ),
+            None => {
+                ("unknown", "reported by a node and not verified; this device has never encrypted for this user".into())
             }
-            None => ("unknown", "as a node says; this device has never sealed for them".into()),
         }
     }
 }
 
 /// The next step for a key that was not compared.
-const COMPARE: &str = "compare: device verify ID USER, with the id that `unibusctl whoami` prints there";
+const COMPARE: &str = "to verify it, run `unibusctl device verify ID USER` with the id that `unibusctl whoami` \
+                       prints on that user's machine";
 
 fn signed(key: &ReplacedKey) -> String {
     format!("as {} signed on {}", key.by, rfc3339(key.at_ms))
@@ -167,9 +174,9 @@ async fn add(client: &Client, path: &Path, about: &AboutArgs, out: Output) -> Re
     let device = device.ok_or_else(|| {
         Failure::of_code(
             ErrorCode::Forbidden,
-            "add a device: this device does not have your key, which is needed to add devices",
+            "add a device: this device does not have your user key, which is needed to add devices",
         )
-        .remedy("run it on the machine with your first identity file")
+        .remedy("run this command on the machine that has your original identity file")
     })?;
     device.save(path).map_err(|error| refused(&error))?;
     if let Err(error) = client.add_device(&device).await.during("add a device") {
@@ -181,8 +188,8 @@ async fn add(client: &Client, path: &Path, about: &AboutArgs, out: Output) -> Re
     let file = path.display().to_string();
     out.either("device", || json!({ "device": id, "identity_file": file }), || id.clone())?;
     out.hint(format!(
-        "wrote {file} (secret, mode 0600): move it to its machine\n\
-         next, there: unibusctl profile add NAME --identity FILE --ca client-ca.crt --node HOST:PORT"
+        "wrote {file} (secret, mode 0600)\nnext: move the file to the other machine, and run there: unibusctl \
+         profile add NAME --identity FILE --ca client-ca.crt --node HOST:PORT"
     ));
     Ok(())
 }
@@ -194,7 +201,10 @@ async fn verify(device: DeviceId, user: Option<&Handle>, global: &Global, out: O
     let (user, known) = verified.map_err(|failure| {
         let is_foreign = failure.code == ErrorCode::DeviceNotFound.as_str();
         if is_foreign {
-            failure.remedy("compare each digit with its owner, and name them: device verify ID USER")
+            failure.remedy(
+                "check every digit of the id with the device's owner, and give their user name: unibusctl device \
+                 verify ID USER",
+            )
         } else {
             failure
         }
@@ -205,7 +215,7 @@ async fn verify(device: DeviceId, user: Option<&Handle>, global: &Global, out: O
         || json!({ "user": user.as_str(), "device": device.to_string(), "key_fingerprint": fingerprint }),
         || format!("{device} is {user}'s"),
     )?;
-    out.hint(format!("from now on only the key {fingerprint} is believed to be that of {user}"));
+    out.hint(format!("from now on, this device accepts only the key {fingerprint} for {user}"));
     Ok(())
 }
 
@@ -216,8 +226,11 @@ async fn end(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output)
     let (own, _) = devices(&client, &identity.handle, step).await?;
     let device = find(&own, &args.device, step)?;
     if device == identity.device_id() {
-        let message = format!("{step} device {device}: it is the one that you are using");
-        return Err(Failure::local(message).remedy(format!("an admin runs: unibusctl user revoke {}", identity.handle)));
+        let message = format!("{step} device {device}: this is the device that you are signed in with");
+        return Err(Failure::local(message).remedy(format!(
+            "to disable it, ask an admin to revoke your user: unibusctl user revoke {}",
+            identity.handle
+        )));
     }
     confirm(global, out, &format!("device {device} will never sign in again"), &device.to_string()[..4])?;
     let missing = client.end_device(device, reason).await.during(format!("{step} device {device}"))?.missing;
@@ -234,8 +247,8 @@ fn find(devices: &[Device], prefix: &str, step: &str) -> Result<DeviceId> {
     let mut found = devices.iter().map(|device| device.id).filter(|id| id.to_string().starts_with(prefix));
     let problem = match (found.next(), found.next()) {
         (Some(device), None) => return Ok(device),
-        (Some(_), Some(_)) => "several of your devices begin like this, expected more of the id",
-        (None, _) => "none of your devices begins like this",
+        (Some(_), Some(_)) => "several of your devices have an id with this prefix; give more digits",
+        (None, _) => "none of your devices has an id with this prefix",
     };
     Err(Failure::of_code(ErrorCode::DeviceNotFound, format!("{step} device {prefix:?}: {problem}"))
         .remedy("unibusctl device list"))

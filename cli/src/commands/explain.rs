@@ -93,18 +93,19 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
             true => {
                 format!("readable: {from}, a member at that time; encrypted for this room, and not altered or repeated")
             }
-            false => format!("readable: {from}, as the nodes say; the room is not encrypted"),
+            false => format!("readable: {from}, according to the nodes; the room is not encrypted"),
         };
     };
     let why = match refusal {
         Refusal::KeyPending => {
-            "This device has no key for it: it was published before its user was a member, or before the device had ever \
-             listened to or written in an encrypted room. If it is from later, its sender was asked for the key now and answers \
-             when they publish next. If another device of yours has made a backup: unibusctl key backup restore"
+            "This device has no key for the message. It was probably published before you were a member, or before \
+             this device first used an encrypted room. If it was published later, the sender has now been asked for \
+             the key and will send it when they next publish. If another of your devices has made a key backup, run: \
+             unibusctl key backup restore"
         }
         Refusal::Withheld => {
-            "It was sent before this device joined the room, or its sender has since lost the key. If another device of \
-             yours has made a backup: unibusctl key backup restore"
+            "The message was sent before this device joined the room, or its sender has since lost the key. If \
+             another of your devices has made a key backup, run: unibusctl key backup restore"
         }
         Refusal::NotEncrypted => {
             "Anybody who controls a node could have written it. Do not trust it, and check the nodes for a break-in"
@@ -115,13 +116,15 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
              revoke"
         }
         Refusal::Forked => {
-            "A node hides something from you, or from its sender. Compare what others read, and: unibusctl verify"
+            "A node is hiding something from you or from the sender. Compare with what other members see, and run: \
+             unibusctl verify"
         }
         Refusal::Stale => {
             "An ephemeral room stores nothing, so the message is lost. If it happens often, compare the clocks of both hosts"
         }
         Refusal::BadCert | Refusal::Forged | Refusal::Misbound | Refusal::Replay => {
-            "It is not what its sender published here. Look at the nodes: one of them lies, or was altered"
+            "This is not the message that the sender published here. Check the nodes: one of them is compromised, or \
+             its data was altered"
         }
     };
     format!("cannot be read: {from}: {refusal} [{}]. {why}", refusal.as_str())

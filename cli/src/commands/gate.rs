@@ -36,7 +36,7 @@ fn add_token(
 ) -> Result<()> {
     if publish.is_empty() && subscribe.is_empty() {
         return Err(Failure::usage(format!(
-            "token {name}: it would allow nothing; add --publish FILTER or --subscribe FILTER"
+            "token {name}: the token would have no rights; add --publish FILTER or --subscribe FILTER"
         )));
     }
     let failed = |error| Failure::local(format!("write {}: {error}", path.display()));
@@ -62,7 +62,7 @@ fn add_token(
     replace(path, &written).map_err(failed)?;
     out.either("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
     out.hint(format!(
-        "its hash is in {}; the token itself is not stored\nnext: unibusctl gate --config {}",
+        "the token's hash was added to {}; the token itself is not stored\nnext: unibusctl gate --config {}",
         path.display(),
         path.display()
     ));

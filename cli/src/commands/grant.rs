@@ -50,8 +50,8 @@ fn changed(args: &GrantArgs, grants: &[Grant], missing: &[String], out: Output) 
 /// Reports where a change of access holds; returns the exit code.
 pub fn told(missing: &[String], next: &str, out: Output) -> u8 {
     match missing {
-        [] => out.hint(format!("holds on every node\n{next}")),
-        _ => out.talk(format!("holds, but not confirmed everywhere:\n  {}", missing.join("\n  "))),
+        [] => out.hint(format!("the change is in effect on every node\n{next}")),
+        _ => out.talk(format!("the change was made, but not every node has confirmed it:\n  {}", missing.join("\n  "))),
     }
     if missing.is_empty() { Exit::Done } else { Exit::Partly }.number()
 }
@@ -108,7 +108,7 @@ pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Res
     )?;
     if !answer.allowed && *right != RightArg::Manage {
         let who = user.as_ref().map_or_else(|| "USER".into(), |user| Principal::User(user.clone()).to_string());
-        out.hint(format!("next, an admin runs: unibusctl grant add {who} {} {subject}", name((*right).into())));
+        out.hint(format!("next: ask an admin to run: unibusctl grant add {who} {} {subject}", name((*right).into())));
     }
     Ok(if answer.allowed { Exit::Done } else { Exit::Failed }.number())
 }

@@ -56,8 +56,8 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
         || fingerprint.clone(),
     )?;
     out.hint(format!(
-        "wrote {} (secret, mode 0600: keep it, it cannot be restored) and {} (public)\n\
-         next, an admin runs: unibusctl user add {} --key {}",
+        "wrote {} (secret, mode 0600: keep it safe, it cannot be recovered) and {} (public)\nnext: ask an admin to \
+         run: unibusctl user add {} --key {}",
         secret_path.display(),
         card_path.display(),
         args.handle,
@@ -92,7 +92,7 @@ pub fn random_word() -> String {
 /// Refuses options with which no node would let a device sign in.
 pub fn check(about: &AboutArgs) -> Result<()> {
     if about.owner.is_some() && DeviceKind::from(about.kind) != DeviceKind::Agent {
-        return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or leave it out"));
+        return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or omit --owner"));
     }
     Ok(())
 }

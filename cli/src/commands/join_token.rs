@@ -55,12 +55,12 @@ fn hand_over(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()>
         }
         None => {
             out.line(&token.to_line())?;
-            "FILE, with the line above in it (mode 600),".into()
+            "FILE, where FILE contains the line above and has mode 600".into()
         }
     };
     let minutes = args.expires.as_secs().div_ceil(60);
     out.hint(format!(
-        "on the new host: unibus-node join {file}\nwaits for it, {minutes} min at most; Ctrl-C makes the token void"
+        "on the new host: unibus-node join {file}\nwaiting up to {minutes} min for the host; Ctrl-C cancels the token"
     ));
     Ok(())
 }
@@ -98,7 +98,8 @@ async fn await_host(token: &JoinToken, patience: Duration, client: &Client) -> R
         }
         tokio::time::sleep(LOOK).await;
     }
-    Err(Failure::local("wait for the new host: nobody used the token, which has expired").remedy("make another one"))
+    Err(Failure::local("wait for the new host: the token expired before any host used it")
+        .remedy("create another token"))
 }
 
 async fn answer_for(patience: Duration, answer: Letter, token: &JoinToken, client: &Client) -> Result<()> {
@@ -127,14 +128,15 @@ async fn await_node(
             return Ok(());
         }
         if !told {
-            out.hint(format!("its keys are signed; waits until it runs as node {name} ({node_id})"));
+            out.hint(format!("signed the host's keys; waiting for it to start as node {name} ({node_id})"));
             told = true;
         }
         if begun.elapsed() > START_PATIENCE {
             let message =
                 format!("wait for node {name}: its host got its certificates, but the node has not asked to join");
             return Err(Failure::local(message).partly().remedy(format!(
-                "see what unibus-node says there; when it runs: unibusctl node add {name}, or replace OLD --with {name}"
+                "check the output of unibus-node on that host; once the node is running, run `unibusctl node add \
+                 {name}` or `unibusctl node replace OLD --with {name}`"
             )));
         }
     }

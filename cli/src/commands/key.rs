@@ -29,9 +29,9 @@ pub async fn run(command: &KeyCommand, global: &Global, out: Output) -> Result<(
 async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> Result<()> {
     let step = "create a backup";
     if let Some(before) = sealer.backup().await.during(step)?.filter(|_| !replace) {
-        let message = format!("{step}: found the one of {}, expected none", rfc3339(before.created_ms));
+        let message = format!("{step}: a key backup already exists, created at {}", rfc3339(before.created_ms));
         return Err(Failure::of_code(ErrorCode::AlreadyExists, message)
-            .remedy("restore it with its recovery key, or begin another one: unibusctl key backup create --replace"));
+            .remedy("restore it with its recovery key, or replace it: unibusctl key backup create --replace"));
     }
     let key = sealer.begin_backup().await.during(step)?;
     let text = key.to_text();
@@ -39,14 +39,15 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
     out.hint("this is the recovery key: it is shown once, and anybody who has it can read what you can read");
     if let Some(trouble) = sealer.backup().await.during(step)?.and_then(|backup| backup.trouble) {
         out.hint(format!(
-            "the backup has begun, but not all keys are in it yet: {trouble}; they follow with the next ones"
+            "the backup was created, but some keys are not in it yet: {trouble}; they will be uploaded together with \
+             the next new keys"
         ));
     }
     Ok(())
 }
 
 fn recovery_key() -> Result<RecoveryKey> {
-    let step = "restore the backup: the recovery key on standard input";
+    let step = "restore the backup: read the recovery key from standard input";
     // Its line is long enough for mail programs to wrap it.
     let text = passphrase::secret("recovery key: ", |text| text.parse::<RecoveryKey>().is_ok())?;
     if text.trim().is_empty() {
@@ -62,14 +63,14 @@ async fn restore(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output)
     out.either("restored_backup", || json!({ "new": new, "known": known, "refused": refused }), || words)?;
     if restored.of_earlier_key {
         out.hint(
-            "this backup was begun with your earlier key, and its recovery key may be in other hands; this device adds nothing \
-             to it\nnext: unibusctl key backup create --replace",
+            "this backup was created with your earlier key, and someone else may have its recovery key, so this \
+             device adds no keys to it\nnext: unibusctl key backup create --replace",
         );
     }
     if refused > 0 {
         let what = count(refused.into(), "key");
-        let message = format!("restore the backup: {what} of it were altered, and refused");
-        return Err(Failure::of_code(ErrorCode::Corrupt, message).remedy("look at the nodes: unibusctl verify"));
+        let message = format!("restore the backup: rejected {what} that had been altered");
+        return Err(Failure::of_code(ErrorCode::Corrupt, message).remedy("check the nodes: unibusctl verify"));
     }
     Ok(())
 }
@@ -96,9 +97,11 @@ fn in_words(backup: Option<&BackupStatus>) -> String {
     let keys = count(backup.keys.into(), "key");
     let own = match (backup.missing, &backup.trouble) {
         _ if backup.of_earlier_key => {
-            "begun with your earlier key: unibusctl key backup restore, then create --replace".into()
+            "created with your earlier key; run `unibusctl key backup restore`, then `unibusctl key backup create \
+             --replace`"
+                .into()
         }
-        (None, _) => "this device adds none: unibusctl key backup restore".into(),
+        (None, _) => "this device does not add its keys; to enable that, run: unibusctl key backup restore".into(),
         (Some(0), _) => "all of this device are in it".into(),
         (Some(missing), trouble) => {
             let why = trouble.as_ref().map(|trouble| format!(" ({trouble})")).unwrap_or_default();
@@ -116,7 +119,9 @@ mod tests {
     fn a_backup_says_whether_this_device_is_in_it() {
         let backup =
             BackupStatus { version: 2, created_ms: 0, keys: 1, missing: None, trouble: None, of_earlier_key: false };
-        assert!(in_words(Some(&backup)).ends_with(": 1 key; this device adds none: unibusctl key backup restore"));
+        assert!(in_words(Some(&backup)).ends_with(
+            ": 1 key; this device does not add its keys; to enable that, run: unibusctl key backup restore"
+        ));
         let late = BackupStatus { missing: Some(3), trouble: Some("no leader".into()), ..backup };
         assert!(in_words(Some(&late)).ends_with("3 keys of this device not in it yet (no leader)"));
         assert_eq!(describe(None)["exists"], false);

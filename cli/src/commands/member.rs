@@ -34,7 +34,8 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
                     format!("share {subject} with {user}: the room does not share its history"),
                 )
                 .remedy(format!(
-                    "unibusctl room update {subject} --share-history true, for what is published from then on"
+                    "to share the messages published from now on, run: unibusctl room update {subject} \
+                     --share-history true"
                 ))
             })?;
             out.either(
@@ -54,7 +55,7 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
             told(out, subject, user, role_name((*role).into()), done.sequence)
         }
         MemberCommand::Remove { subject, user } => {
-            let consequence = format!("{user} will read and publish nothing more in {subject}");
+            let consequence = format!("{user} will no longer be able to read or publish in {subject}");
             confirm(global, out, &consequence, user.as_str())?;
             let done =
                 client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
@@ -83,14 +84,14 @@ fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> Str
     match (keys, devices) {
         (0, _) => "there is no history yet that this device could share".into(),
         (_, 0) => format!(
-            "{user} has no device yet that can be given keys; after they run `unibusctl whoami`: unibusctl room member \
-             share {subject} {user}"
+            "{user} has no device yet that can receive keys; ask them to run `unibusctl whoami`, then run: unibusctl \
+             room member share {subject} {user}"
         ),
         _ => {
             let more =
-                if missed == 0 { String::new() } else { format!(", and not to {}", count(missed as u64, "device")) };
+                if missed == 0 { String::new() } else { format!(" (not with {})", count(missed as u64, "device")) };
             let (keys, devices) = (count(keys as u64, "key"), count(devices as u64, "device"));
-            format!("{keys} of what was published before: given to {devices}{more}")
+            format!("shared {keys} with {devices}{more}, for the messages published before they joined")
         }
     }
 }
@@ -110,7 +111,8 @@ fn told(out: Output, subject: &Subject, user: &Handle, role: &str, sequence: u64
         || format!("{user}\t{role}"),
     )?;
     out.hint(format!(
-        "holds from sequence {sequence} of {subject} on, fsynced on a majority\nnext: unibusctl room member list {subject}"
+        "in effect from sequence {sequence} of {subject}, fsynced on a majority\nnext: unibusctl room member list \
+         {subject}"
     ));
     Ok(())
 }

@@ -56,12 +56,12 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
             finish(&client, undrained, *no_wait, out).await
         }
         NodeCommand::Remove(NodeArgs { which: node, no_wait }) => {
-            confirm(global, out, &format!("node {node} will leave the cluster for good"), node)?;
+            confirm(global, out, &format!("node {node} will be permanently removed from the cluster"), node)?;
             let removed = client.remove_node(node).await.during(format!("remove node {node}"))?;
             finish(&client, removed, *no_wait, out).await
         }
         NodeCommand::Replace { node: NodeArgs { which: node, no_wait }, with } => {
-            confirm(global, out, &format!("node {node} will leave the cluster for good"), node)?;
+            confirm(global, out, &format!("node {node} will be permanently removed from the cluster"), node)?;
             let new = client.replace_node(node, with).await.during(format!("replace node {node} with {with}"))?;
             finish(&client, new, *no_wait, out).await
         }
@@ -71,7 +71,11 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
 /// Waits until a recorded change is carried out, and reports the progress.
 pub(super) async fn finish(client: &Client, recorded: NodeInfo, no_wait: bool, out: Output) -> Result<()> {
     if no_wait {
-        return show(&recorded, "recorded; the cluster carries it out\nnext: unibusctl node list", out);
+        return show(
+            &recorded,
+            "the change is recorded, and the cluster completes it in the background\nnext: unibusctl node list",
+            out,
+        );
     }
     let watch = async {
         let (mut told, mut down): (Option<(Instant, String)>, Option<Instant>) = (None, None);
@@ -102,7 +106,8 @@ pub(super) async fn finish(client: &Client, recorded: NodeInfo, no_wait: bool, o
     let (done, count): (NodeInfo, usize) = tokio::select! {
         done = watch => done.map_err(Failure::partly)?,
         () = interrupted() => {
-            out.hint("recorded: the cluster carries it out without you\nnext: unibusctl node list");
+            out.hint("the change is recorded, and the cluster completes it in the background\nnext: unibusctl node \
+                      list");
             return Err(Failure::interrupted());
         }
     };
@@ -122,7 +127,7 @@ struct Lack {
 /// nodes must form a majority without it, if the cluster has enough nodes for that.
 fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
     let is_it = |other: &&NodeStatus| other.node_id == node.node_id;
-    let remedy = |names: &[&str]| format!("start {}, then: unibusctl status", names.join(", "));
+    let remedy = |names: &[&str]| format!("start {}, then check: unibusctl status", names.join(", "));
     let why_not = |node: &NodeStatus| match node.reachable {
         true => node.not_ready.join("; "),
         false => "not reachable".into(),
@@ -144,7 +149,7 @@ fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
             let told: Vec<String> =
                 missing.iter().map(|other| format!("{} is not ready: {}", other.name, why_not(other))).collect();
             let what = format!(
-                "{} leads nothing and must not be stopped yet: without it {needed} ready nodes are needed, and {}",
+                "{} leads no group but must not be stopped yet: {needed} other nodes must be ready, and {}",
                 node.name,
                 told.join(", ")
             );
@@ -176,13 +181,14 @@ fn done_text(node: &NodeInfo, count: usize) -> &'static str {
     match node.state() {
         // With fewer than three nodes there is no majority without one of them.
         NodeState::Draining if count < 3 => {
-            "it leads nothing and votes on; while it is stopped nothing can be published, as two nodes are both needed\n\
-             next, when it is back: unibusctl node undrain NODE"
+            "it leads nothing but still votes; while it is stopped, nothing can be published, because a two-node \
+             cluster needs both nodes\nnext: after restarting it, run: unibusctl node undrain NODE"
         }
         NodeState::Draining => {
-            "it leads nothing and votes on: it is safe to stop\nnext, when it is back: unibusctl node undrain NODE"
+            "it leads nothing but still votes, and is safe to stop\nnext: after restarting it, run: unibusctl node \
+             undrain NODE"
         }
-        NodeState::Removed => "it has left every group and is cut off; its id is never used again",
+        NodeState::Removed => "the node has left every group and is disconnected; its id will never be used again",
         _ => "it votes in every group and is ready\nnext: unibusctl status",
     }
 }

@@ -133,7 +133,7 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         "silent_s": since.map(|since| now_ms.saturating_sub(since) / 1_000),
     });
     let Some(since) = since else {
-        let message = format!("{subject} has no message any more: retention has removed the last one");
+        let message = format!("{subject} has no messages left: retention has deleted the last one");
         return Found { verdict: Verdict::Critical, message, figures: Vec::new(), value };
     };
     let silent = Duration::from_millis(now_ms.saturating_sub(since));
@@ -185,12 +185,16 @@ fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str
     match (users.iter().position(|user| user == wanted), &users[..]) {
         (Some(at), _) => Ok(named.swap_remove(at)),
         (None, [_]) if user.is_none() => Ok(named.remove(0)),
-        (None, [_, _, ..]) if user.is_none() => {
-            Err(Failure::usage(format!("{} have one of that name: choose with --user", users.join(", "))))
-        }
+        (None, [_, _, ..]) if user.is_none() => Err(Failure::usage(format!(
+            "several users ({}) have a consumer with this name; choose one with --user",
+            users.join(", ")
+        ))),
         _ => {
-            let whose = user.map_or_else(|| "you see none".into(), |user| format!("{user} has none that you may see"));
-            Err(Failure::of_code(ErrorCode::ConsumerNotFound, format!("{whose} of that name")))
+            let whose = user.map_or_else(
+                || "you have no visible consumer".into(),
+                |user| format!("{user} has no visible consumer"),
+            );
+            Err(Failure::of_code(ErrorCode::ConsumerNotFound, format!("{whose} with this name")))
         }
     }
 }
@@ -296,14 +300,21 @@ fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |it| (node, it, days_left(it))));
     let first = all.clone().min_by_key(|(_, it, _)| it.expires_ms);
     let (node, it, left) = first.ok_or_else(|| {
-        Failure::local("check cert: no node has reported its certificates: they are down, or have an earlier version")
+        Failure::local(
+            "check cert: no node has reported its certificates: the nodes are down, or run an earlier version",
+        )
     })?;
     let mut verdict = match left {
         left if left < days.critical => Verdict::Critical,
         left if days.warning.is_some_and(|warning| left < warning) => Verdict::Warning,
         _ => Verdict::Ok,
     };
-    let mut message = format!("{} port of {} is the next to expire, in {}", it.port, node.name, count(left, "day"));
+    let mut message = format!(
+        "the next certificate to expire is for the {} port of {}, in {}",
+        it.port,
+        node.name,
+        count(left, "day")
+    );
     let silent: Vec<&str> =
         nodes.iter().filter(|node| node.certificates.is_empty()).map(|node| node.name.as_str()).collect();
     if !silent.is_empty() {
@@ -373,8 +384,8 @@ mod tests {
         assert_eq!(of(all(), None, "bob").as_deref(), Ok("bob"));
         assert_eq!(of(all(), Some("alice"), "bob").as_deref(), Ok("alice"));
         assert_eq!(of(vec![of_user("alice")], None, "nagios").as_deref(), Ok("alice"));
-        assert!(of(all(), None, "nagios").unwrap_err().contains("alice, bob have one"));
-        assert!(of(all(), Some("carol"), "bob").unwrap_err().contains("carol has none"));
+        assert!(of(all(), None, "nagios").unwrap_err().contains("several users (alice, bob) have a consumer"));
+        assert!(of(all(), Some("carol"), "bob").unwrap_err().contains("carol has no visible consumer"));
         assert_eq!(of(vec![of_user("")], None, "bob").as_deref(), Ok(""), "an earlier version of the node");
     }
 

@@ -30,7 +30,7 @@ pub fn run(command: &ProfileCommand, global: &Global, out: Output) -> Result<()>
         ProfileCommand::Rm { name } => {
             store.remove(name)?;
             out.either("profile_rm", || json!({ "name": name }), || name.clone())?;
-            out.hint(format!("profile {name} is forgotten; its identity file stays\nnext: unibusctl profile list"));
+            out.hint(format!("profile {name} was removed; its identity file was kept\nnext: unibusctl profile list"));
             Ok(())
         }
     }
@@ -59,12 +59,13 @@ fn add(store: &Store, args: &ProfileAddArgs, out: Output) -> Result<()> {
 
 fn check_authority(path: &Path) -> Result<()> {
     let refused = |found: String| {
-        let remedy = "the operator hands it out: client-ca.crt in each folder of `unibus-node plan`";
+        let remedy =
+            "ask the cluster's operator for client-ca.crt, which is in each folder written by `unibus-node plan`";
         Err(Failure::local(format!("--ca: {}: {found}", path.display())).remedy(remedy))
     };
     match std::fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(text) if text::pem(&text).contains("-----BEGIN CERTIFICATE-----") => Ok(()),
-        Ok(_) => refused("found no certificate, expected one in PEM".into()),
+        Ok(_) => refused("found no certificate, expected one in PEM format".into()),
         Err(error) => refused(error.to_string()),
     }
 }

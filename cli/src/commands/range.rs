@@ -58,8 +58,10 @@ impl Range {
             if ms > now_ms {
                 let (found, now) = (rfc3339(ms), rfc3339(now_ms));
                 let message =
-                    format!("--since: found {found}, expected a time before {now}, which it is for the nodes");
-                return Err(Failure::usage(message).remedy("'yesterday 14:00' names a time of the day before"));
+                    format!("--since: found {found}, expected a time before {now}, the current time on the nodes");
+                return Err(
+                    Failure::usage(message).remedy("for a time on the previous day, write it like 'yesterday 14:00'")
+                );
             }
             range.start = Start::TimeMs(ms);
         }

@@ -51,7 +51,7 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
     };
     if reply.failed {
         let Received { user, body, .. } = &reply.message;
-        let message = format!("{step}: {user} answers that it failed: {}", String::from_utf8_lossy(body));
+        let message = format!("{step}: {user} replied that it failed: {}", String::from_utf8_lossy(body));
         return Err(Failure { code: "REFUSED".into(), happened: Happened::Partly, ..Failure::local(message) });
     }
     if let Some(error) = unread {
@@ -75,10 +75,11 @@ fn is_literal(arguments: impl Iterator<Item = OsString>, question: &str) -> bool
 
 fn name_remedy(failure: Failure, room: &Subject) -> Failure {
     match failure.code.parse() {
-        Ok(ErrorCode::Invalid) if failure.message.contains("ephemeral") => {
-            failure.remedy("unibusctl room create SUBJECT --ephemeral, then reply and request there")
-        }
-        Ok(ErrorCode::Overloaded) => failure.remedy(format!("unibusctl reply {room} -- COMMAND answers there")),
+        Ok(ErrorCode::Invalid) if failure.message.contains("ephemeral") => failure.remedy(
+            "create an ephemeral room with `unibusctl room create SUBJECT --ephemeral`, and use it for `reply` and \
+             `request`",
+        ),
+        Ok(ErrorCode::Overloaded) => failure.remedy(format!("start a replier with: unibusctl reply {room} -- COMMAND")),
         _ => failure,
     }
 }
@@ -88,7 +89,7 @@ pub async fn reply(args: &ReplyArgs, global: &Global, out: Output) -> Result<()>
     let (client, waits) = Waits::open(global, out)?;
     let step = format!("reply in {}", args.subject);
     let mut replier = client.replier(&args.subject, &keys_dir()?).await.during(&step)?;
-    out.hint(format!("answering in {}; Ctrl-C ends", args.subject));
+    out.hint(format!("answering in {}; press Ctrl-C to stop", args.subject));
     let (stop, mut answered) = (Stop::listen(), 0);
     let ended = loop {
         if args.count == Some(answered) {
@@ -136,7 +137,7 @@ async fn answer(args: &ReplyArgs, asked: &Asked, replier: &mut Replier) -> std::
                 is_open = read? > 0;
             }
             if written.len() > BODY_BYTES_MAX {
-                let why = format!("it has written more than {BODY_BYTES_MAX} bytes, the limit of a message");
+                let why = format!("the command's output exceeds the message limit of {BODY_BYTES_MAX} bytes");
                 return Err(std::io::Error::other(why));
             }
             if !is_open {

@@ -61,15 +61,16 @@ async fn create(subject: &Subject, policy: RoomPolicy, until_acked: bool, global
     let next = match (policy.encrypt, policy.persist) {
         (true, _) => {
             let history = match policy.share_history {
-                true => "what is said, and what was said before",
-                false => "what is said from then on",
+                true => "new messages, and what was said before",
+                false => "the messages published from then on",
             };
             format!(
-                "unibusctl room member add {subject} USER; the user's devices read {history}, once each has run: unibusctl whoami"
+                "unibusctl room member add {subject} USER; the user's devices can read {history}, once each has run \
+                 `unibusctl whoami`"
             )
         }
         (_, true) => format!("unibusctl pub {subject} --lines < FILE"),
-        (_, false) => format!("unibusctl sub {subject}, and elsewhere: unibusctl pub {subject} MESSAGE"),
+        (_, false) => format!("unibusctl sub {subject}, and in another terminal: unibusctl pub {subject} MESSAGE"),
     };
     out.hint(format!(
         "created: sequence 0 in shard s{}, fsynced on a majority; you are its admin\nnext: {next}",
@@ -105,7 +106,8 @@ async fn update(
     let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
     out.either("room", || describe(&room), || format!("{subject}\t{kept}"))?;
     out.hint(format!(
-        "holds from sequence {} of {subject} on, fsynced on a majority; kept: {kept}\nnext: unibusctl room info {subject}",
+        "in effect from sequence {} of {subject}, fsynced on a majority; kept: {kept}\nnext: unibusctl room info \
+         {subject}",
         done.sequence
     ));
     Ok(())
@@ -125,7 +127,8 @@ async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Resu
         None => None,
     };
     let value = json!({ "subject": subject.as_str(), "changed": words.is_some() });
-    let unchanged = || format!("nothing to accept: this device misses no change in the roster of {subject}");
+    let unchanged =
+        || format!("nothing to accept: the roster of {subject} contains every change that this device has seen");
     out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
 }
 
@@ -134,7 +137,7 @@ async fn remove(subject: &Subject, global: &Global, out: Output) -> Result<()> {
     let step = format!("remove room {subject}");
     let room = client.room(subject).await.during(&step)?;
     let consequence = format!(
-        "{subject} will be gone for good for its {}, with {} of messages and all consumers",
+        "{subject} will be permanently deleted for its {}, together with {} of messages and all consumers",
         count(room.members.into(), "member"),
         bytes(room.size_bytes),
     );
@@ -144,7 +147,9 @@ async fn remove(subject: &Subject, global: &Global, out: Output) -> Result<()> {
     client.remove_room(id).await.during(step)?;
     let value = || json!({ "id": id.to_string(), "subject": subject.as_str() });
     out.either("room_removed", value, || format!("{subject}\tremoved"))?;
-    out.hint("its space comes back within a minute; the subject is free\nnext: unibusctl room list");
+    out.hint(
+        "its disk space is reclaimed within a minute; the subject is free for a new room\nnext: unibusctl room list",
+    );
     Ok(())
 }
 
@@ -169,11 +174,11 @@ async fn purge(subject: &Subject, before: Place, global: &Global, out: Output) -
             (PurgeBefore::TimeMs(ms), format!("everything before {}", rfc3339(ms)))
         }
     };
-    confirm_loss(global, out, &format!("{words} in {subject} will be gone for every reader"), subject.as_str())?;
+    confirm_loss(global, out, &format!("{words} in {subject} will be deleted for every reader"), subject.as_str())?;
     let purged = client.purge_room(subject, before).await.during(step)?;
     out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
     out.hint(format!(
-        "{} deleted; their space comes back within a minute\nnext: unibusctl room info {subject}",
+        "{} deleted; their disk space is reclaimed within a minute\nnext: unibusctl room info {subject}",
         match purged.floor.saturating_sub(room.floor) {
             1 => "1 entry".into(),
             entries => format!("{} entries", thousands(entries)),
@@ -267,11 +272,16 @@ async fn list(
         .collect();
     out.table(&HEAD, &rows)?;
     if left_out > 0 {
-        out.hint(format!("{} of check and bench not shown: --all", count(left_out as u64, "room")));
+        out.hint(format!(
+            "{} created by check and bench not shown; use --all to include them",
+            count(left_out as u64, "room")
+        ));
     }
     match (rooms.is_empty(), token.is_empty()) {
         (true, _) => out.talk("no rooms that you may read\nnext: unibusctl room create SUBJECT"),
-        (false, false) => out.talk(format!("showing {}, there are more: --limit", thousands(rooms.len() as u64))),
+        (false, false) => {
+            out.talk(format!("showing only {}; raise --limit to see more", thousands(rooms.len() as u64)))
+        }
         (false, true) => {}
     }
     Ok(())

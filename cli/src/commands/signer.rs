@@ -20,10 +20,12 @@ pub fn check_plan(plan: &Path) -> Result<()> {
         return Ok(());
     }
     Err(Failure::local(format!(
-        "--plan: {} is no plan folder: it lacks the certificate authorities that sign the nodes' keys",
+        "--plan: {} is not a plan folder: it lacks the certificate authorities that sign the nodes' keys",
         plan.display()
     ))
-    .remedy("run this where `unibus-node plan` wrote its folder, or name that: --plan DIR"))
+    .remedy(
+        "run this command in the directory where you ran `unibus-node plan`, or give the plan folder with --plan DIR",
+    ))
 }
 
 /// Signs the host's keys with the plan's authorities.
@@ -32,7 +34,7 @@ pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) 
     let failed = |error: std::io::Error| {
         let failure = Failure::local(format!("sign the keys: run {}: {error}", program.display()));
         match error.kind() {
-            ErrorKind::NotFound => failure.remedy("install unibus-node beside unibusctl"),
+            ErrorKind::NotFound => failure.remedy("install unibus-node in the same directory as unibusctl"),
             _ => failure,
         }
     };
@@ -49,8 +51,9 @@ pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) 
         let why = why.trim().trim_start_matches(SIGNER).trim_start_matches(": ");
         return Err(Failure::local(format!("sign the keys: {why}")));
     }
-    NodeAdmission::decode(&*output.stdout)
-        .map_err(|_| Failure::local(format!("{}: it is of another version than this program", program.display())))
+    NodeAdmission::decode(&*output.stdout).map_err(|_| {
+        Failure::local(format!("{}: its version differs from the version of unibusctl", program.display()))
+    })
 }
 
 /// The program that is installed beside this one, or else the one on the path.

@@ -145,7 +145,8 @@ impl Sink {
                 let (time, subject, sequence) = (rfc3339(change.time_ms), &change.subject, change.sequence);
                 writeln!(
                     self.writer,
-                    "{time}\t{subject}\t{sequence}\t-\t* a node shows a change of members that nobody has signed [{}]",
+                    "{time}\t{subject}\t{sequence}\t-\t* a node sent a membership change that has no valid signature \
+                     [{}]",
                     refusal.as_str()
                 )
             }

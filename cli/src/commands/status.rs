@@ -65,7 +65,7 @@ async fn wait(client: &Client, patience: Duration, out: Output) -> Result<GetSta
     }
     let message = format!("status: the cluster is not healthy after {}: {lacks}", human(patience));
     let failure = Failure { exit: Exit::Unavailable, retry: "safe", ..Failure::local(message) };
-    Err(failure.remedy("unibusctl status --groups; --timeout sets how long to wait"))
+    Err(failure.remedy("run `unibusctl status --groups` for details, or wait longer with --timeout"))
 }
 
 /// True if all nodes are ready and nothing is wrong with the cluster.
@@ -89,7 +89,7 @@ async fn watch(client: &Client, args: &StatusArgs, out: Output) -> Result<()> {
             Ok(status) if out.out_tty && !out.json => {
                 let text = screen(&status, args.groups, terminal_width());
                 out.line(&format!(
-                    "\x1b[H\x1b[2J{}  every {}, Ctrl-C ends\n{text}",
+                    "\x1b[H\x1b[2J{}  every {}, Ctrl-C to stop\n{text}",
                     rfc3339(now_ms()),
                     human(args.every)
                 ))?;

@@ -52,7 +52,9 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
         let failure = Failure::local(format!("support bundle {}: {error}", path.display()));
         match error.kind() {
-            io::ErrorKind::AlreadyExists => failure.remedy("choose another name: it is not overwritten"),
+            io::ErrorKind::AlreadyExists => {
+                failure.remedy("choose another file name; an existing file is not overwritten")
+            }
             _ => failure,
         }
     })?;
@@ -75,7 +77,7 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
     )?;
     missing.iter().for_each(|why| out.hint(format!("not collected: {why}")));
     out.hint(format!(
-        "{}, without secrets; README.txt in it lists its content: tar tzf {}",
+        "{}, without secrets; README.txt in the archive describes the contents; to list them: tar tzf {}",
         bytes(size),
         path.display()
     ));

@@ -426,14 +426,18 @@ fn notes(sample: &Sample) -> Vec<String> {
         .filter(|node| node.reachable && node.published.is_none())
         .map(|node| node.name.as_str())
         .collect();
-    let old = (!old.is_empty()).then(|| format!("{}: too old to count messages", old.join(", ")));
-    let users =
-        sample.users.is_none().then(|| "users: only admins see them, and only at nodes that are new enough".into());
-    let consumers =
-        sample.consumers.is_none().then(|| "consumers: the node is too old to list those of all rooms".into());
-    let rooms = sample
-        .has_more_rooms
-        .then(|| format!("rooms: only the first {}; a filter selects others", thousands(sample.rooms.len() as u64)));
+    let old = (!old.is_empty()).then(|| format!("{}: its version is too old to report message rates", old.join(", ")));
+    let users = sample
+        .users
+        .is_none()
+        .then(|| "users: shown only to admins, and only for nodes whose version reports them".into());
+    let consumers = sample
+        .consumers
+        .is_none()
+        .then(|| "consumers: the node's version is too old to list the consumers of all rooms".into());
+    let rooms = sample.has_more_rooms.then(|| {
+        format!("rooms: only the first {} are shown; use a filter to see others", thousands(sample.rooms.len() as u64))
+    });
     [old, users, consumers, rooms].into_iter().flatten().collect()
 }
 

@@ -59,10 +59,15 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
             changed(&answer.user.unwrap_or_default(), &answer.missing, &what, "unibusctl user list", out)
         }
         UserCommand::Revoke { handle } => {
-            confirm(global, out, &format!("{handle} will lose all access, on open streams too"), handle.as_str())?;
+            confirm(
+                global,
+                out,
+                &format!("{handle} will lose all access, and their open streams will be closed"),
+                handle.as_str(),
+            )?;
             let answer = client.revoke_user(handle).await.during(format!("revoke user {handle}"))?;
             let (what, next) =
-                (format!("{handle} has no access any more"), format!("unibusctl user reinstate {handle} undoes it"));
+                (format!("{handle} has no access any more"), format!("to undo: unibusctl user reinstate {handle}"));
             changed(&answer.user.unwrap_or_default(), &answer.missing, &what, &next, out)
         }
         UserCommand::Reinstate { handle } => {
@@ -78,10 +83,10 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
 fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
     let card = PublicCard::load(key).map_err(|error| {
         Failure::local(format!("{verb} user {handle}: --key {error}"))
-            .remedy(format!("the user runs `unibusctl identity new {handle}` and hands over {handle}.pub"))
+            .remedy(format!("ask the user to run `unibusctl identity new {handle}` and send you {handle}.pub"))
     })?;
     if card.handle != *handle {
-        let message = format!("{verb} user {handle}: {} is the card of {}", key.display(), card.handle);
+        let message = format!("{verb} user {handle}: {} is the public key file of {}", key.display(), card.handle);
         return Err(Failure::local(message).remedy(format!(
             "unibusctl user {verb} {} --key {}",
             card.handle,
@@ -94,17 +99,20 @@ fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
 async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Result<u8> {
     let card = load_card("rekey", handle, key)?;
     let client = Session::open(global, out)?.client;
-    let what = format!("all devices of {handle} will lose access for good; {handle} signs in with the new key alone");
+    let what = format!(
+        "all devices of {handle} will permanently lose access; {handle} can then sign in only with the new key"
+    );
     confirm(global, out, &what, handle.as_str())?;
     let answer = client.rekey_user(&card).await.during(format!("rekey user {handle}"))?;
     let what = format!(
-        "{handle} signs in with the key {} from now on; no device of the one before has access any more",
+        "{handle} signs in with the key {} from now on; the devices of the previous key no longer have access",
         card.fingerprint()
     );
     let next = format!(
-        "compare the id that `unibusctl whoami` prints at the new machine: unibusctl device verify ID {handle}\n\
-         then, in each encrypted room of {handle} and each room that {handle} is an admin of, another admin of it runs:\n  \
-         unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} --role member"
+        "verify the id that `unibusctl whoami` prints on the new machine: unibusctl device verify ID {handle}\nthen, \
+         in each encrypted room of {handle} and each room that {handle} is an admin of, another admin of that room \
+         must run:\n  unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} \
+         --role member"
     );
     changed(&answer.user.unwrap_or_default(), &answer.missing, &what, &next, out)
 }
@@ -136,8 +144,8 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     )?;
     let what = if answer.created { "added" } else { "was there already" };
     out.hint(format!(
-        "{} {what} as {}; holds on a majority of the nodes, index {} of meta\n\
-         next: unibusctl room member add SUBJECT {0} --role reader",
+        "{} {what} as {}; stored on a majority of the nodes, at index {} of the meta group\nnext: unibusctl room \
+         member add SUBJECT {0} --role reader",
         args.handle,
         role_name(user.role()),
         answer.applied_index,
@@ -165,7 +173,11 @@ async fn list(client: &Client, limit: usize, out: Output) -> Result<()> {
     };
     out.table(&HEAD, &users.iter().map(row).collect::<Vec<_>>())?;
     if total > limit {
-        out.talk(format!("showing {} of {}: --limit", thousands(limit as u64), thousands(total as u64)));
+        out.talk(format!(
+            "showing {} of {}; raise --limit to see more",
+            thousands(limit as u64),
+            thousands(total as u64)
+        ));
     }
     Ok(())
 }
@@ -220,7 +232,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     // Publishes one-time keys, so that a user who joins an encrypted room next can be sent its keys, even if they
     // never used one.
     if let Err(failure) = be_ready(&session.client).await {
-        out.hint(format!("this device cannot be sent the keys of encrypted rooms yet: {}", failure.message));
+        out.hint(format!("this device cannot receive the keys of encrypted rooms yet: {}", failure.message));
     }
     let others = sealer(session.client.clone())?.replaced_keys().await.during("whoami")?;
     let (chosen, identity) = (&session.chosen, session.client.identity());
@@ -270,8 +282,8 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     ];
     rows.extend(key_change.map(|change| row("key replaced", replaced(&change))));
     rows.extend(others.iter().map(|(user, key)| {
-        let since = format!("{user} has another key, as {} signed on {}", key.by, rfc3339(key.at_ms));
-        row("compare", format!("{since}: unibusctl device verify ID {user}"))
+        let since = format!("{user} has another key now; {} signed the change on {}", key.by, rfc3339(key.at_ms));
+        row("compare", format!("{since}; to verify the key: unibusctl device verify ID {user}"))
     }));
     rows.extend(grants.into_iter().map(|grant| row("granted", grant)));
     out.table(&FIELDS, &rows)
@@ -328,7 +340,7 @@ mod tests {
         assert_eq!(load_card("add", &bob.handle, &key).unwrap(), bob.public_card());
         let rob = "rob".parse().unwrap();
         let failure = load_card("add", &rob, &key).unwrap_err();
-        assert!(failure.message.contains("the card of bob"), "{}", failure.message);
+        assert!(failure.message.contains("the public key file of bob"), "{}", failure.message);
         assert!(failure.remedy.is_some_and(|remedy| remedy.starts_with("unibusctl user add bob --key")));
         let none = dir.path().join("none.pub");
         assert!(

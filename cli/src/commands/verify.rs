@@ -42,9 +42,9 @@ fn verdict(found: &VerifyResponse) -> Exit {
 
 fn conclusion(found: &VerifyResponse, exit: Exit) -> String {
     match exit {
-        Exit::Done => format!("all replicas of {} hold the same", count(found.groups.len() as u64, "group")),
-        Exit::Partly => "what could be compared holds the same; the rest is named above".into(),
-        _ => "replicas DIFFER: stop the node in the minority and keep its directory".into(),
+        Exit::Done => format!("all replicas of {} hold the same data", count(found.groups.len() as u64, "group")),
+        Exit::Partly => "the replicas that could be compared hold the same data; the others are listed above".into(),
+        _ => "replicas DIFFER: stop the node that disagrees with the majority, and keep its data directory".into(),
     }
 }
 

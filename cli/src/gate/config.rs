@@ -112,7 +112,7 @@ impl Config {
     pub fn load(path: &Path) -> Result<Self> {
         let written = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| {
             Failure::local(format!("read {}: {error}", path.display()))
-                .remedy("unibusctl gate token NAME --publish FILTER makes the file with a first token")
+                .remedy("to create the file with a first token, run: unibusctl gate token NAME --publish FILTER")
         })?;
         let mut config = Self::parse(path, &written)?;
         let dir = path.parent().unwrap_or(Path::new(""));
@@ -138,7 +138,8 @@ impl Config {
             let dir = path.parent().unwrap_or(Path::new(""));
             (tls.certificate, tls.key) = (dir.join(&tls.certificate), dir.join(&tls.key));
         } else if !config.listen.ip().is_loopback() {
-            let found = format!("listen: found {} without TLS, which others could listen in on", config.listen);
+            let found =
+                format!("listen: found {} without TLS, so others on the network could read the traffic", config.listen);
             let remedy = format!("add [tls] with certificate and key, or listen on {LISTEN}");
             return Err(wrong(found).remedy(remedy));
         }
@@ -150,7 +151,7 @@ impl Config {
         for (what, names) in named {
             let mut known = BTreeSet::new();
             if let Some(name) = names.into_iter().find(|name| !known.insert(*name)) {
-                return Err(wrong(format!("two {what} have the name {name:?}, expected another one for each")));
+                return Err(wrong(format!("two {what} have the name {name:?}, expected unique names")));
             }
         }
         config.forward.iter().try_for_each(Forward::check).map_err(wrong)?;

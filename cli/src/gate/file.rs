@@ -46,11 +46,11 @@ pub async fn put(
     let mut body = request.into_body();
     loop {
         let late = |_| {
-            let message = format!("{step}: the next bytes did not come within {} s", BODY_PATIENCE.as_secs());
+            let message = format!("{step}: no more data arrived within {} s", BODY_PATIENCE.as_secs());
             Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
         };
         let Some(frame) = tokio::time::timeout(BODY_PATIENCE, body.frame()).await.map_err(late)? else { break };
-        let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body broke off: {error}")))?;
+        let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body was interrupted: {error}")))?;
         if let Ok(data) = frame.into_data() {
             writer.write(&data).await.during(&step)?;
         }
@@ -73,8 +73,9 @@ pub async fn get(
     let (place, step) = (MessagePlace { subject, sequence }, format!("get the file {}/{sequence}", room.subject));
     let mut opener = Opener::new(sealer(room.client.clone())?);
     let found = message_at(&room.client, &mut opener, &place, &step, room.patience).await?;
-    let none =
-        || Problem::new(StatusCode::NOT_FOUND, ErrorCode::Invalid, format!("{step}: the message there names none"));
+    let none = || {
+        Problem::new(StatusCode::NOT_FOUND, ErrorCode::Invalid, format!("{step}: that message does not contain a file"))
+    };
     let blob = found.message.blob().filter(|_| found.refusal.is_none()).ok_or_else(none)?;
     let name = utf8_percent_encode(&blob.name, NON_ALPHANUMERIC).to_string();
     let reader = room.client.read_blob(room.id, blob).during(&step)?;

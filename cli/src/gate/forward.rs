@@ -118,7 +118,7 @@ impl Forward {
             if let Err(failure) = ended
                 && !std::mem::replace(&mut is_told, true)
             {
-                out.hint(format!("forward {:?} waits: {} [{}]", self.name, failure.message, failure.code));
+                out.hint(format!("forward {:?} is waiting: {} [{}]", self.name, failure.message, failure.code));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -167,7 +167,7 @@ impl Forward {
         match poster.post(&headers, body).await {
             Ok(()) => consumer.ack([place]).await.during(&step),
             Err(why) => {
-                out.hint(format!("{step}: {id} was not taken, delivery {deliveries}: {why}"));
+                out.hint(format!("{step}: delivery of {id} failed on attempt {deliveries}: {why}"));
                 consumer.nak([place], Duration::ZERO).await.during(&step)
             }
         }

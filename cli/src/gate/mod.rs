@@ -111,7 +111,8 @@ fn open_keys(client: &Client, out: Output) -> Option<Keys> {
         Ok(keys) => Some(keys),
         Err(error) => {
             out.talk(format!(
-                "idempotency keys: {}: {error}\n  each room takes at most 10,000 keys a day through this gate",
+                "idempotency keys: {}: {error}\n  without that file, each room accepts at most 10,000 keys a day \
+                 through this gate",
                 path.display()
             ));
             None
@@ -135,11 +136,12 @@ async fn follow_file(gate: Arc<Gate>, path: PathBuf, mut seen: Option<SystemTime
                 let config = Config { token, hook, ..(*before).clone() };
                 *gate.config.write() = Arc::new(config);
                 out.hint(format!(
-                    "{} has changed: its tokens ({after}) and hooks hold; the rest is read at the next start",
+                    "{} has changed: its tokens ({after}) and hooks are now in effect; other settings apply at the \
+                     next start",
                     path.display()
                 ));
             }
-            Err(failure) => out.talk(format!("{}\n  what was read before holds", failure.to_text())),
+            Err(failure) => out.talk(format!("{}\n  the previous configuration stays in effect", failure.to_text())),
         }
     }
 }

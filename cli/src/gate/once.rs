@@ -35,13 +35,18 @@ impl Room {
         let step = format!("publish to {}", self.subject);
         if !self.is_stored {
             let message =
-                format!("{step}: an ephemeral room remembers nothing, so a repeated message is delivered again");
-            return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("leave the idempotency key out"));
+                format!("{step}: an ephemeral room cannot detect duplicates, so a repeated message is delivered again");
+            return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("omit the idempotency key"));
         }
         let publisher = self.writer(ttl).await?.0.publisher.clone();
         if publisher.likes_many() && messages.len() > 1 {
-            let message = format!("{step}: found {} messages under one key in an encrypted room", messages.len());
-            return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("post them one by one, each with a key"));
+            let message = format!(
+                "{step}: found {} messages with one idempotency key, but an encrypted room allows only one message \
+                 per key",
+                messages.len()
+            );
+            return Err(Failure::of_code(ErrorCode::Invalid, message)
+                .remedy("post the messages one at a time, each with its own key"));
         }
         let sent = match &self.keys {
             Some(keys) => self.publish_noted(keys, &publisher, key, messages, ttl).await,
@@ -81,7 +86,9 @@ impl Room {
         match keys.find(id, begun_ms)? {
             Some(used) if used.digest != digest => {
                 let step = format!("publish to {}", self.subject);
-                let message = format!("{step}: the key was used for another message; never use a key twice");
+                let message = format!(
+                    "{step}: the idempotency key was already used for another message; use a new key for each message"
+                );
                 return Err(Failure::of_code(ErrorCode::IdReused, message));
             }
             Some(used) => {

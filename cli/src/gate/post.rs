@@ -93,7 +93,8 @@ impl Poster {
 
 fn connector(authorities: Option<&Path>) -> Result<TlsConnector, String> {
     let path = authorities.or_else(|| SYSTEM.iter().map(Path::new).find(|path| path.exists()));
-    let path = path.ok_or("https: found no authorities of the system; name them in `ca`")?;
+    let path = path
+        .ok_or("https: found no certificate authorities on this system; set `ca` to a PEM file that contains them")?;
     let failed = |error: &dyn std::fmt::Display| format!("ca {}: {error}, expected PEM", path.display());
     let pem = config::pem(path).map_err(|error| failed(&error))?;
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();

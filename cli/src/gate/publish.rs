@@ -77,7 +77,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
-    let problem = || Problem::invalid(format!("{KEY}: expected 1 to {KEY_BYTES_MAX} visible characters of ASCII"));
+    let problem = || Problem::invalid(format!("{KEY}: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"));
     key.ok_or_else(problem).map(Some)
 }
 
@@ -98,8 +98,8 @@ fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
         |header: &Header| header.name.len() > HEADER_NAME_BYTES_MAX || header.value.len() > HEADER_VALUE_BYTES_MAX;
     if headers.len() > HEADERS_MAX || bytes > HEADERS_BYTES_MAX || headers.iter().any(is_long) {
         return Err(Problem::invalid(format!(
-            "found {} {MESSAGE} headers with {bytes} bytes; allowed are {HEADERS_MAX} with {HEADERS_BYTES_MAX}, each value with \
-             {HEADER_VALUE_BYTES_MAX}",
+            "found {} {MESSAGE} headers with {bytes} bytes; the limits are {HEADERS_MAX} headers, \
+             {HEADERS_BYTES_MAX} bytes in total and {HEADER_VALUE_BYTES_MAX} bytes per value",
             headers.len()
         )));
     }
@@ -115,16 +115,16 @@ fn text(name: &str, value: &HeaderValue) -> Result<String, Problem> {
 fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
     let text = body.strip_suffix(b"\n").unwrap_or(body);
     if text.is_empty() {
-        return Err(Problem::invalid("found no line, expected one for each message"));
+        return Err(Problem::invalid("found no lines in the body, expected one line per message"));
     }
     let lines: Vec<_> = text.split(|byte| *byte == b'\n').collect();
     if lines.len() > LINES_MAX {
-        return Err(Problem::invalid(format!("found {} lines, allowed are {LINES_MAX}", lines.len())));
+        return Err(Problem::invalid(format!("found {} lines, but the limit is {LINES_MAX}", lines.len())));
     }
     if let Some(at) = lines.iter().position(|line| line.len() > BODY_BYTES_MAX) {
         let (line, found) = (at + 1, lines[at].len());
         return Err(Problem::invalid(format!(
-            "line {line} has {found} bytes, allowed are {BODY_BYTES_MAX}; nothing was stored"
+            "line {line} has {found} bytes, but the limit is {BODY_BYTES_MAX}; nothing was stored"
         )));
     }
     Ok(lines.into_iter().map(|line| body.slice_ref(line.strip_suffix(b"\r").unwrap_or(line))).collect())

@@ -84,7 +84,10 @@ async fn place(room: &Room, from: StartAt) -> Result<Option<u64>, Problem> {
         StartAt::Sequence(sequence) => {
             let head = room.head().await?;
             if sequence > head + 1 {
-                let message = format!("read {}: found sequence {sequence}, the highest is {head}", room.subject);
+                let message = format!(
+                    "read {}: found sequence {sequence}, but the room's highest sequence is {head}",
+                    room.subject
+                );
                 return Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)));
             }
             Ok(Some(sequence))

@@ -35,8 +35,10 @@ impl Gate {
             return Ok(token);
         }
         let message = format!("{} {room}: token {:?} does not allow it", verb.as_str(), token.name);
-        Err(Problem::new(StatusCode::FORBIDDEN, ErrorCode::Forbidden, message)
-            .remedy(format!("add a filter that selects {room} to `{}` of the token in the gate's file", verb.as_str())))
+        Err(Problem::new(StatusCode::FORBIDDEN, ErrorCode::Forbidden, message).remedy(format!(
+            "in the gate's configuration file, add a filter that matches {room} to the token's `{}` list",
+            verb.as_str()
+        )))
     }
 
     /// The token of a request.
@@ -44,7 +46,7 @@ impl Gate {
         let refused = |found: &str| {
             let message = format!("found {found}, expected the header Authorization: Bearer TOKEN");
             Problem::new(StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated, message)
-                .remedy("unibusctl gate token NAME makes a token, on the gate's machine")
+                .remedy("to create a token, run `unibusctl gate token NAME` on the gate's machine")
         };
         let value = headers.get(header::AUTHORIZATION).ok_or_else(|| refused("no token"))?;
         let (scheme, token) = value.to_str().ok().and_then(|value| value.split_once(' ')).unwrap_or_default();
@@ -138,7 +140,7 @@ impl Memory {
     /// Reads a body of at most `bytes_max` bytes.
     pub async fn read(&self, headers: &HeaderMap, mut body: Body, bytes_max: usize) -> Result<Held, Problem> {
         let too_large = |found: String| {
-            let message = format!("the body has {found}, allowed are {bytes_max} bytes");
+            let message = format!("the body has {found}, but the limit is {bytes_max} bytes");
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorCode::Invalid, message)
         };
         let told = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
@@ -157,13 +159,13 @@ impl Memory {
         loop {
             let allowed = BODY_PATIENCE + Duration::from_secs(bytes.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
             let late = |_| {
-                let message = format!("the body did not come within {} s; nothing was stored", allowed.as_secs());
+                let message = format!("the body did not arrive within {} s; nothing was stored", allowed.as_secs());
                 Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
             };
             let Some(frame) = tokio::time::timeout_at(begun + allowed, body.frame()).await.map_err(late)? else {
                 break;
             };
-            let frame = frame.map_err(|error| Problem::invalid(format!("the body broke off: {error}")))?;
+            let frame = frame.map_err(|error| Problem::invalid(format!("the body was interrupted: {error}")))?;
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large("more".into()));
@@ -200,7 +202,7 @@ mod tests {
         let read = memory.read(&headers, Body::from("12345"), 5).await;
         assert_eq!(read.map(|held| held.bytes).unwrap(), "12345");
         let problem = memory.read(&headers, Body::from("123456"), 5).await.err().unwrap();
-        assert!(problem.to_json()["message"].as_str().unwrap().contains("allowed are 5 bytes"));
+        assert!(problem.to_json()["message"].as_str().unwrap().contains("but the limit is 5 bytes"));
         headers.insert(header::CONTENT_LENGTH, 6.into());
         assert!(memory.read(&headers, Body::from("1"), 5).await.is_err());
         assert_eq!(memory.0.available_permits(), BODIES_KIB_MAX);

@@ -64,13 +64,14 @@ pub fn json(text: impl IntoResponse) -> Response {
 
 async fn unknown(uri: Uri) -> Problem {
     let path: String = uri.path().chars().take(80).collect();
-    let message = format!("path {path:?} is not known here, expected one of /openapi.json, such as /rooms/SUBJECT");
+    let message =
+        format!("path {path:?} is not known here, expected one of the paths in /openapi.json, such as /rooms/SUBJECT");
     Problem::new(StatusCode::NOT_FOUND, ErrorCode::Invalid, message)
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Problem {
     let path: String = uri.path().chars().take(80).collect();
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Invalid, format!("{path} does not take {method}"))
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Invalid, format!("{path} does not take {method} requests"))
 }
 
 #[cfg(test)]

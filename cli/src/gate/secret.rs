@@ -48,7 +48,7 @@ impl Secret {
         let line = line.trim();
         if line.len() < 8 {
             return Err(failed("found fewer than 8 characters".into()).remedy(format!(
-                "(umask 077; openssl rand -hex 32 > {})   and give the same to the other side",
+                "(umask 077; openssl rand -hex 32 > {})   then give the same secret to the other side",
                 path.display()
             )));
         }

@@ -38,9 +38,9 @@ impl Together {
             publish(&publisher, posts).await;
             drop(turn);
         }));
-        answer
-            .await
-            .unwrap_or_else(|_| Sent::failed(Error::new(ErrorCode::OutcomeUnknown, "the gate has lost the answer")))
+        answer.await.unwrap_or_else(|_| {
+            Sent::failed(Error::new(ErrorCode::OutcomeUnknown, "the gate lost the result of the request"))
+        })
     }
 }
 

@@ -124,9 +124,9 @@ fn broken_off(error: Error, stored: usize, all: usize) -> Failure {
     match stored {
         0 => error.into(),
         _ => {
-            let message = format!("{stored} of {all} messages are stored; then: {}", error.message);
+            let message = format!("{stored} of {all} messages are stored; then publishing failed: {}", error.message);
             Failure { message, ..Failure::from(error).partly() }
-                .remedy("with an Idempotency-Key the whole request may be repeated")
+                .remedy("with an Idempotency-Key header, the whole request can be repeated safely")
         }
     }
 }

@@ -25,8 +25,10 @@ impl Folder {
     }
 
     fn path(&self, name: &str) -> Result<PathBuf> {
-        let none =
-            || Failure::local("files: no directory is open to you").remedy("the user runs: unibusctl mcp --files DIR");
+        let none = || {
+            Failure::local("files: file transfer is disabled, because no directory is configured")
+                .remedy("ask the user to start the server with: unibusctl mcp --files DIR")
+        };
         let dir = self.0.as_ref().ok_or_else(none)?;
         if !crate::commands::is_plain(name) {
             return Err(Failure::local(format!(
@@ -61,7 +63,7 @@ impl Folder {
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         let metadata = fs::symlink_metadata(&path).map_err(failed)?;
         if !metadata.is_file() {
-            return Err(Failure::local(format!("{step}: it is no regular file")));
+            return Err(Failure::local(format!("{step}: it is not a regular file")));
         }
         let mut file = tokio::fs::File::open(&path).await.map_err(failed)?;
         let mut writer = client.write_blob(room, name).await.during(&step)?;
@@ -81,7 +83,8 @@ impl Folder {
         let (path, step) = (self.path(name)?, format!("fetch the file {name:?} from {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         if fs::symlink_metadata(&path).is_ok() {
-            return Err(Failure::local(format!("{step}: it exists, and is not overwritten")).remedy("name another one"));
+            return Err(Failure::local(format!("{step}: the file already exists and was not overwritten"))
+                .remedy("choose another name"));
         }
         let partial = path.with_file_name(format!(".{name}.partial"));
         let size = blob.size;

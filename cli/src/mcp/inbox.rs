@@ -139,7 +139,11 @@ impl Inbox {
             let (consumer, _) = made.await.during(format!("open the inbox {room}")).map_err(|failure| {
                 let is_missing = failure.code == unibus_client::ErrorCode::RoomNotFound.as_str();
                 let agent = &self.client.identity().handle;
-                if is_missing { failure.remedy(format!("an admin runs: unibusctl agent new {agent}")) } else { failure }
+                if is_missing {
+                    failure.remedy(format!("ask an admin to run: unibusctl agent new {agent}"))
+                } else {
+                    failure
+                }
             })?;
             let wait = Duration::from_millis(consumer.settings.unwrap_or_default().ack_wait_ms.max(1_000));
             Ok::<_, Failure>((self.client.consumer(room, name), wait))

@@ -36,7 +36,7 @@ pub fn show(message: &Value, offset: usize) -> Value {
     let end = offset.min(length) + part.chars().count();
     shown["text"] = part.into();
     if end < length {
-        shown["cut"] = json!({ "shown_to": end, "length": length, "rest": "history with this id and offset" });
+        shown["cut"] = json!({ "shown_to": end, "length": length, "rest": "call history with this id and offset" });
     }
     if let Some(thread) = thread {
         shown["thread"] = cut(&thread).into();

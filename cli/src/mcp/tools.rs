@@ -43,9 +43,9 @@ pub fn list() -> Value {
     let number =
         |about: &str, max: u64| json!({ "type": "integer", "minimum": 0, "maximum": max, "description": about });
     let to = text("Name of an agent (scout), or subject of a room (ops.alerts)");
-    let thread = text("Name of the conversation; omit it to begin one");
-    let files =
-        json!({ "type": "array", "items": { "type": "string" }, "description": "Ids of files that `files` has sent" });
+    let thread = text("Name of the conversation; omit it to start a new one");
+    let files = json!({ "type": "array", "items": { "type": "string" }, "description": "Ids of files that were sent \
+                                                                                        with the `files` tool" });
     let tool = |name: &str, about: &str, reads: bool, properties: Value, required: &[&str]| {
         json!({
             "name": name,
@@ -63,7 +63,7 @@ pub fn list() -> Value {
             false,
             json!({
                 "to": to, "text": text("The message"), "thread": thread, "files": files,
-                "key": text("Any word: a message that is repeated with it within a day is stored once"),
+                "key": text("Idempotency key: a message repeated with the same key within a day is stored only once"),
             }),
             &["to", "text"],
         ),
@@ -79,11 +79,12 @@ pub fn list() -> Value {
         ),
         tool(
             "inbox",
-            "Returns your next messages: tasks, questions, late answers. They are yours until you call `done` for each.",
+            "Returns your next messages: tasks, questions, late answers. Each stays assigned to you until you call \
+             `done` for it.",
             false,
             json!({
                 "wait_seconds": number("Seconds to wait if there is no message; default 0", WAIT_MAX),
-                "limit": number("Largest number; default 20", LIMIT_MAX),
+                "limit": number("Maximum number of messages; default 20", LIMIT_MAX),
             }),
             &[],
         ),
@@ -104,13 +105,13 @@ pub fn list() -> Value {
         ),
         tool(
             "history",
-            "Reads messages of a room without taking them: the newest ones, or from an id on.",
+            "Reads messages of a room without consuming them: the newest ones, or starting at an id.",
             true,
             json!({
                 "room": text("Subject of the room; not needed with `id`"),
                 "id": text("Begin with this message"),
                 "offset": number("With `id`: show its text from this character on", u64::from(u32::MAX)),
-                "limit": number("Largest number; default 20", LIMIT_MAX),
+                "limit": number("Maximum number of messages; default 20", LIMIT_MAX),
             }),
             &[],
         ),
@@ -131,7 +132,7 @@ pub fn list() -> Value {
             "rooms",
             "Lists rooms that you may read.",
             true,
-            json!({ "filter": text("Selects subjects: * is one word, a last > the rest. ops.> for example") }),
+            json!({ "filter": text("Subject filter such as ops.>: * matches one word, a final > the rest") }),
             &[],
         ),
     ])
@@ -145,12 +146,14 @@ impl Arguments {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(Failure::usage(format!("{name}: expected a string")).remedy("call it again, corrected")),
+            Some(_) => Err(Failure::usage(format!("{name}: expected a string"))
+                .remedy("call the tool again with a corrected argument")),
         }
     }
 
     fn required(&self, name: &str) -> Result<&str> {
-        let missing = || Failure::usage(format!("{name}: it is missing")).remedy("call it again, with it");
+        let missing =
+            || Failure::usage(format!("{name}: it is missing")).remedy("call the tool again with this argument");
         self.text(name)?.ok_or_else(missing)
     }
 
@@ -158,7 +161,8 @@ impl Arguments {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(default),
             Some(value) => value.as_u64().filter(|number| *number <= max).ok_or_else(|| {
-                Failure::usage(format!("{name}: found {value}, expected 0 to {max}")).remedy("call it again, corrected")
+                Failure::usage(format!("{name}: found {value}, expected 0 to {max}"))
+                    .remedy("call the tool again with a corrected argument")
             }),
         }
     }
@@ -166,7 +170,8 @@ impl Arguments {
     fn files(&self) -> Result<Vec<String>> {
         let Some(files) = self.0.get("files").filter(|files| !files.is_null()) else { return Ok(Vec::new()) };
         let texts = files.as_array().map(|files| files.iter().map(|file| file.as_str().map(str::to_owned)).collect());
-        let wrong = || Failure::usage("files: expected a list of ids").remedy("call it again, corrected");
+        let wrong =
+            || Failure::usage("files: expected a list of ids").remedy("call the tool again with a corrected argument");
         texts.flatten().ok_or_else(wrong)
     }
 }
@@ -204,7 +209,8 @@ impl Tools {
         let name = params["name"].as_str().unwrap_or_default();
         let known = list();
         let tool = known.as_array().into_iter().flatten().find(|tool| tool["name"] == name);
-        let tool = tool.ok_or_else(|| format!("found the tool {:?}, expected one of tools/list", shorten(name)))?;
+        let tool =
+            tool.ok_or_else(|| format!("found the tool {:?}, expected one of the tools in tools/list", shorten(name)))?;
         let arguments = params["arguments"].as_object().cloned().unwrap_or_default();
         let called = match arguments.keys().find(|key| tool["inputSchema"]["properties"].get(key).is_none()) {
             Some(key) => {
@@ -292,12 +298,14 @@ impl Tools {
             Some("later") => Fate::Later,
             Some(other) => {
                 let message = format!("outcome: found {:?}, expected done, failed or later", shorten(other));
-                return Err(Failure::usage(message).remedy("call it again, corrected"));
+                return Err(Failure::usage(message).remedy("call the tool again with a corrected argument"));
             }
         };
         let place = parse::message_place(id).map_err(Failure::usage)?;
         if place.subject != *self.inbox.room()? {
-            return Err(Failure::usage(format!("id: {id} is no message of your inbox")).remedy("inbox shows their ids"));
+            return Err(
+                Failure::usage(format!("id: {id} is not a message in your inbox")).remedy("inbox shows their ids")
+            );
         }
         let mut replied = Value::Null;
         if arguments.text("reply")?.is_some() {
@@ -362,10 +370,16 @@ impl Tools {
                 let from = room.place_of_last(limit).await?;
                 (room, from)
             }
-            (None, None) => return Err(Failure::usage("found neither room nor id").remedy("rooms lists the rooms")),
+            (None, None) => {
+                return Err(Failure::usage("found neither room nor id, expected one of them")
+                    .remedy("call rooms to list the rooms"));
+            }
         };
         if !room.is_stored {
-            return Err(Failure::local(format!("history of {}: it is ephemeral and keeps nothing", room.subject)));
+            return Err(Failure::local(format!(
+                "history of {}: the room is ephemeral and stores no messages",
+                room.subject
+            )));
         }
         let page = room.history(Start::Sequence(Sequence(from)), limit as usize).await?;
         let messages = page.entries.iter().filter_map(|entry| serde_json::from_slice::<Value>(entry.json()).ok());
@@ -388,12 +402,16 @@ impl Tools {
                 let place = parse::message_place(id).map_err(Failure::usage)?;
                 let mut opener = unibus_client::e2e::Opener::new(sealer(self.client.clone())?);
                 let found = message_at(&self.client, &mut opener, &place, "fetch a file", self.patience).await?;
-                let none = || Failure::local(format!("fetch a file: {id} names none")).remedy("history shows which do");
+                let none = || {
+                    Failure::local(format!("fetch a file: message {id} does not contain a file"))
+                        .remedy("history shows which messages contain files")
+                };
                 let blob = found.message.blob().ok_or_else(none)?;
                 let name = arguments.text("name")?.map_or_else(|| blob.name.clone(), str::to_owned);
                 own(self.folder.fetch(&self.client, &place.subject, blob, &name).await?)
             }
-            (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch").remedy("call it once for each")),
+            (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch, expected only one of them")
+                .remedy("call the tool once to send and once to fetch")),
         }
     }
 
@@ -415,7 +433,7 @@ fn shorten(text: &str) -> String {
 }
 
 fn subject(text: &str) -> Result<Subject> {
-    text.parse().map_err(|error| Failure::usage(format!("{error}")).remedy("rooms lists the rooms"))
+    text.parse().map_err(|error| Failure::usage(format!("{error}")).remedy("call rooms to list the rooms"))
 }
 
 /// The inbox of an agent, or the room itself.

@@ -126,7 +126,7 @@ fn a_host_that_errs_is_told_and_served_on() {
         ("send", json!({ "to": "miner", "text": "x" }), "ROOM_NOT_FOUND"),
         ("send", json!({ "to": "miner", "txt": "x" }), "takes no \"txt\""),
         ("inbox", json!({ "wait_seconds": -1 }), "expected 0 to 600"),
-        ("done", json!({ "id": "ops.log/1" }), "no message of your inbox"),
+        ("done", json!({ "id": "ops.log/1" }), "not a message in your inbox"),
         ("history", json!({ "id": "x" }), "team.secrets/42"),
         ("files", json!({ "fetch": "agent.scout.in/1", "name": "../x" }), "agent.scout.in"),
     ] {

@@ -47,7 +47,7 @@ fn workers_of_a_filter_take_turns_between_rooms_and_settle_in_each() {
     node.ok("consumer remove 'jobs.>' w");
     assert_eq!(node.ok("consumer list jobs.d"), "");
     let said = node.shell("u consumer put 'none.>' w");
-    assert!(said.code == Some(1) && said.err.contains("found no room that it selects"), "{}", said.err);
+    assert!(said.code == Some(1) && said.err.contains("found no room that matches this filter"), "{}", said.err);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn dead_messages_move_to_another_room_once_and_say_where_they_were() {
     };
     refused("'jobs.>' w --to failed.open", "jobs.secret is encrypted");
     refused("jobs.a w --to failed.live", "failed.live is ephemeral");
-    refused("jobs.a w --to jobs.a", "they are in that room");
+    refused("jobs.a w --to jobs.a", "the dead letters are already in that room");
     refused("jobs.a w 99 --to failed.open", "sequence 99 is not set aside");
 
     assert_eq!(node.ok("consumer dead move jobs.a w 1 --to failed.open"), "w\t1 message moved to failed.open\n");

@@ -69,7 +69,7 @@ impl fmt::Display for BadRecoveryKey {
                     "found {digits} hexadecimal digits, expected 72 in groups, as `key backup create` printed them"
                 )
             }
-            Self::Mistyped => f.write_str("its check digits do not fit: one of the 72 digits is wrong"),
+            Self::Mistyped => f.write_str("its check digits do not match: one of the 72 digits is wrong"),
         }
     }
 }

@@ -84,15 +84,17 @@ impl fmt::Display for Refusal {
         f.write_str(match self {
             Self::NotEncrypted => "it is not encrypted, though the room is",
             Self::KeyPending => "its sender has not given this device the key",
-            Self::Withheld => "its sender has refused this device the key, or has lost it",
+            Self::Withheld => "its sender has refused to give this device the key, or has lost the key",
             Self::BadCert => "its key belongs to another sender or another room",
             Self::GhostSender => "its sender was not allowed to publish in the room",
-            Self::Forked => "its sender was shown another history of the room",
+            Self::Forked => "its sender was shown a different history of the room",
             Self::Forged => "it was altered",
             Self::Misbound => "its room, sender or headers differ from those that were encrypted with it",
-            Self::Replay => "it stood elsewhere before",
-            Self::Rollback => "its sender's keys were copied or set back",
-            Self::Stale => "it was sealed minutes ago by its sender's clock, or before the members changed",
+            Self::Replay => "it is a replay of a message that was seen at another position",
+            Self::Rollback => "its sender's keys were copied or set back to an earlier state",
+            Self::Stale => {
+                "it is stale: it was encrypted minutes ago by its sender's clock, or before the members changed"
+            }
         })
     }
 }

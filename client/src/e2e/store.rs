@@ -95,7 +95,9 @@ impl<P: Platform> Records<'_, P> {
                 None => return Ok(None),
             },
         };
-        serde_json::from_slice(&opened).map(Some).map_err(|_| fail(&format!("record {name} is of another version")))
+        serde_json::from_slice(&opened)
+            .map(Some)
+            .map_err(|_| fail(&format!("record {name} was written in a different format version")))
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -115,7 +117,7 @@ impl<P: Platform> Records<'_, P> {
     }
 
     fn unseal(&self, name: &str, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let damaged = || failed(&self.store.path, format!("record {name} was damaged, or is another device's"));
+        let damaged = || failed(&self.store.path, format!("record {name} was damaged, or is another device's record"));
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES).ok_or_else(damaged)?;
         let nonce = XNonce::try_from(nonce).map_err(|_| damaged())?;
         let opened = self.store.cipher.decrypt(&nonce, Payload { msg, aad: name.as_bytes() });

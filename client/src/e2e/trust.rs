@@ -107,7 +107,7 @@ impl Acquaintance {
             return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash });
         };
         if before.fingerprint != fingerprint {
-            return Err(lie(&devices.user, "their key is another one than was seen before"));
+            return Err(lie(&devices.user, "their key differs from the one that was seen before"));
         }
         if version < before.version {
             let what = format!("found version {version} of their list, and version {} was seen before", before.version);
@@ -147,7 +147,7 @@ fn place(user: &Handle) -> String {
 }
 
 fn lie(user: &Handle, what: &str) -> Error {
-    let message = format!("devices of {user}: {what}: a node lies, or has forgotten; nothing was sent");
+    let message = format!("devices of {user}: {what}: either a node lies or it has lost data; nothing was sent");
     Error::new(ErrorCode::Corrupt, message)
 }
 
@@ -201,7 +201,7 @@ mod tests {
         let known = Acquaintance::meet(None, &read(&impostor, &list(&impostor, 1)), NOW).expect("seen first");
         let real = read(&bob, &list(&bob, 1));
         let message = Acquaintance::meet(Some(known.clone()), &real, NOW).expect_err("another key").message;
-        assert!(message.contains("another one than was seen before"), "{message}");
+        assert!(message.contains("differs from the one that was seen before"), "{message}");
         let compared = Acquaintance::verify(Some(known), &real, NOW + 5).expect("bob read out the device's id");
         assert_eq!((compared.fingerprint, compared.verified_ms), (real.fingerprint, Some(NOW + 5)));
         assert!(Acquaintance::meet(Some(compared), &read(&impostor, &list(&impostor, 9)), NOW).is_err());

@@ -350,7 +350,7 @@ impl<P: Platform> Actor<P> {
             }
             self.lose_lane(Error::lost("publish: the node does not answer")).await;
         } else if now >= self.gives_up() {
-            let lost = || Error::lost("publish: no answer within the patience");
+            let lost = || Error::lost("publish: no answer before the timeout");
             let error = self.last_error.clone().unwrap_or_else(lost);
             self.fail(error);
         } else if self.window.in_flight() == 0 && now >= self.paused_until {
@@ -379,7 +379,7 @@ impl<P: Platform> Actor<P> {
             Verdict::Reopen if !self.producer.is_chosen => self.reopen(),
             Verdict::Reopen => self.fail(Error::new(
                 ErrorCode::UnknownProducer,
-                "publish: the room has forgotten the named producer; open a new one",
+                "publish: the named producer has expired in this room; open a new producer",
             )),
             Verdict::NotOpened(error) => self.stamp_again(error, response.time_ms),
             Verdict::Fatal(error) => self.fail(error),
@@ -478,5 +478,5 @@ impl<P: Platform> Actor<P> {
 /// The publisher's error, for a message that was never sent.
 fn never_sent(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
-    Error::new(code, format!("the publisher has ended, open a new one; it ended with {error}"))
+    Error::new(code, format!("the publisher has stopped and a new one must be opened; it stopped with: {error}"))
 }

@@ -36,14 +36,14 @@ impl Message {
     pub(crate) fn check(&self) -> Result<(), Error> {
         let invalid = |message: String| Err(Error::new(ErrorCode::Invalid, format!("publish: {message}")));
         if self.body.len() > BODY_BYTES_MAX {
-            return invalid(format!("the body has {} bytes, allowed are {BODY_BYTES_MAX}", self.body.len()));
+            return invalid(format!("the body has {} bytes, but the limit is {BODY_BYTES_MAX}", self.body.len()));
         }
         if self.headers.len() > HEADERS_MAX {
-            return invalid(format!("{} headers, allowed are {HEADERS_MAX}", self.headers.len()));
+            return invalid(format!("the message has {} headers, but the limit is {HEADERS_MAX}", self.headers.len()));
         }
         let headers_bytes: usize = self.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         if headers_bytes > HEADERS_BYTES_MAX {
-            return invalid(format!("the headers have {headers_bytes} bytes, allowed are {HEADERS_BYTES_MAX}"));
+            return invalid(format!("the headers have {headers_bytes} bytes, but the limit is {HEADERS_BYTES_MAX}"));
         }
         for Header { name, value } in &self.headers {
             if name.is_empty() || name.len() > HEADER_NAME_BYTES_MAX || name.chars().any(char::is_control) {
@@ -54,7 +54,7 @@ impl Message {
             }
             if value.len() > HEADER_VALUE_BYTES_MAX {
                 return invalid(format!(
-                    "the value of header {name:?} has {} bytes, allowed are {HEADER_VALUE_BYTES_MAX}",
+                    "the value of header {name:?} has {} bytes, but the limit is {HEADER_VALUE_BYTES_MAX}",
                     value.len()
                 ));
             }

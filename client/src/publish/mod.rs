@@ -207,8 +207,9 @@ impl<P: Platform> PublisherBuilder<P> {
         if self.ttl.is_some() {
             let step = format!("publish to {}", room.subject);
             if room.policy.is_some_and(|policy| !policy.persist) {
-                let message =
-                    format!("{step}: found a time to live, but the room is ephemeral and stores nothing; leave it out");
+                let message = format!(
+                    "{step}: found a time to live, but the room is ephemeral and stores nothing; omit the time to live"
+                );
                 return Err(Error::new(ErrorCode::Invalid, message));
             }
             self.client.check_level(&step, TTL_LEVEL, "delete messages after their time to live").await?;
@@ -360,8 +361,8 @@ impl Publisher {
 
 fn not_resumable(room: &v1::Room) -> Error {
     let message = format!(
-        "publish to {}: found a producer of an earlier run, but the room is ephemeral and remembers none; publish \
-         without it",
+        "publish to {}: the room is ephemeral and does not remember producers, so an earlier run cannot be \
+         continued; publish without a named or resumed producer",
         room.subject
     );
     Error::new(ErrorCode::Invalid, message)

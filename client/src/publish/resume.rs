@@ -61,7 +61,7 @@ impl FromStr for ResumePoint {
             let (opened_ms, before) = (number()?, number()?);
             words.next().is_none().then_some(Self { producer, opened_ms, before })
         };
-        parse().ok_or_else(|| format!("found {text:?}, expected what an earlier run has printed after --resume"))
+        parse().ok_or_else(|| format!("found {text:?}, expected the --resume value that an earlier run printed"))
     }
 }
 
@@ -113,7 +113,10 @@ impl<P: Platform> Core<P> {
         let request = self.question(room, producer, kept);
         let answer = self.publish_once(&self.leader_target(GroupId(room.shard)), request).await?;
         let Some(Became::Reject(reject)) = answer.outcomes.into_iter().next().and_then(|became| became.outcome) else {
-            return Err(Error::new(ErrorCode::VersionSkew, "publish: the node does not say which number comes next"));
+            return Err(Error::new(
+                ErrorCode::VersionSkew,
+                "publish: the node did not report the producer's next sequence number",
+            ));
         };
         match reject.error_code() {
             ErrorCode::OutOfOrder => Ok(reject.expected),
@@ -127,7 +130,8 @@ impl<P: Platform> Core<P> {
         let next = self.next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {
             let message = format!(
-                "publish to {}: nodes remember a run for a day, and have forgotten this one; it may have stored something",
+                "publish to {}: the run cannot be resumed, because nodes remember a run for only a day; some of its \
+                 messages may have been stored",
                 room.subject
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));

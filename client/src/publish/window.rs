@@ -338,7 +338,7 @@ impl Window {
         self.linger = self.linger(&sent, at);
         if verdict == Verdict::Go && !sent.stale && self.unanswered(&sent) {
             self.rewind();
-            return Verdict::Retry(Error::lost("publish: the node's answer leaves messages out"));
+            return Verdict::Retry(Error::lost("publish: the node's response does not cover all messages"));
         }
         verdict
     }
@@ -354,7 +354,8 @@ impl Window {
             // them.
             ErrorCode::OutOfOrder if reject.expected < sent.open => {
                 let message = format!(
-                    "publish: the room expects number {} of the producer although {} was answered; open a new producer",
+                    "publish: the room expects producer sequence number {}, although number {} was already answered; \
+                     open a new producer",
                     reject.expected,
                     sent.open - 1
                 );

@@ -235,7 +235,7 @@ impl<P: Platform> Subscription<P> {
             Some(Err(status)) => self.broken(status.into()).await,
             None => {
                 self.core.note_silence(&node.address);
-                self.broken(Error::new(ErrorCode::Unreachable, "subscription: the node is silent")).await
+                self.broken(Error::new(ErrorCode::Unreachable, "subscription: the node has stopped responding")).await
             }
         }
     }
@@ -302,7 +302,10 @@ impl<P: Platform> Subscription<P> {
             self.connection = None;
         } else {
             self.avoid_node();
-            self.lose(Error::new(ErrorCode::Overloaded, "subscription: the node is behind the head of a room"));
+            self.lose(Error::new(
+                ErrorCode::Overloaded,
+                "subscription: the node does not have a room's newest messages yet",
+            ));
         }
         Ok(())
     }

@@ -72,7 +72,10 @@ impl Track {
             None => batch.subject.parse().is_ok_and(|subject| filter.matches(&subject)),
         };
         if !is_right {
-            let message = format!("room {room}: the node calls it {:?}, expected a room of {filter}", batch.subject);
+            let message = format!(
+                "room {room}: the node reports the subject {:?}, expected one that matches {filter}",
+                batch.subject
+            );
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
         self.subjects.entry(room).or_insert_with(|| batch.subject.clone());

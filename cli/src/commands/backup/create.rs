@@ -52,12 +52,14 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         // Standard output has the backup.
         Place::Pipe(_) => match out.json {
             true => out.talk(with_schema("backup", value()).to_string()),
-            false => out.talk(format!("{}\nnext, where it arrived: unibusctl backup verify - < FILE", words())),
+            false => out.talk(format!("{}\nnext, on the receiving machine: unibusctl backup verify - < FILE", words())),
         },
         Place::Folder(folder) => {
             out.either("backup", value, words)?;
             if let Err(error) = tidy(folder.backups(), &folder.lock, &name, args.keep) {
-                out.talk(format!("warning: the backup is whole, but older ones could not be tidied up: {error}"));
+                out.talk(format!(
+                    "warning: the backup is complete, but older backups could not be cleaned up: {error}"
+                ));
             }
             folder.lost().for_each(|what| {
                 out.talk(format!("warning: {what}; older backups need it, and the cluster no longer has it"));
@@ -100,7 +102,7 @@ impl From<Failure> for Stopped {
 /// Adds the remedy for a place that cannot be written.
 fn unwritten(place: &Place) -> impl Fn(BackupError) -> Stopped + use<> {
     let remedy = match place {
-        Place::Folder(_) => "then run the same command again: what has arrived is kept",
+        Place::Folder(_) => "then run the same command again; data that was already downloaded is kept",
         Place::Pipe(_) => {
             "the program reading the pipe has exited or has no space: check its output, then run the pipeline again"
         }
@@ -158,6 +160,6 @@ fn check_space(dir: &Path, needed: u64) -> Result<()> {
     if free >= needed {
         return Ok(());
     }
-    let why = format!("found {} free, expected {} for what is new", bytes(free), bytes(needed));
-    Err(Failure::local(why).remedy("free space there, or name a folder on another disk"))
+    let why = format!("found {} of free disk space, expected {} for the new data", bytes(free), bytes(needed));
+    Err(Failure::local(why).remedy("free space there, or use a folder on another disk"))
 }

@@ -82,7 +82,7 @@ fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
     )?;
     if counts.bare > 0 {
         let bare = count(counts.bare, "message");
-        out.talk(format!("warning: {bare} had no space for headers with the earlier author and time"));
+        out.talk(format!("warning: {bare} had no space for the headers that record the original author and time"));
     }
     out.hint(format!("next: unibusctl sub {new} --from earliest --until-end; unibusctl room member add {new} USER"));
     Ok(())
@@ -103,9 +103,10 @@ async fn create(client: &Client, new: &Subject, policy: RoomPolicy) -> Result<()
 
 fn other_content(new: &Subject, found: &str) -> Failure {
     Failure::local(format!(
-        "{new}: found {found}, expected no such room, or what an earlier run has left; nothing was stored"
+        "{new}: found {found}, expected no such room, or one that an earlier run of this command created; nothing \
+         was stored"
     ))
-    .remedy("name another room with --as, or remove this one: unibusctl room remove ROOM")
+    .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
 
 /// Returns the number of messages if the new room, for which nodes remember no earlier run, has them all. It must be
@@ -126,20 +127,20 @@ async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Resul
     }
     match newest.is_some_and(|newest| from == Some(&*place(&saved.row.subject, newest))) {
         true => Ok(Some(messages)),
-        false => Err(other_content(new, "other messages, or a part of these that is older than a day")),
+        false => Err(other_content(new, "other messages, or a partial copy that is more than a day old")),
     }
 }
 
 /// The remedy for an encrypted room that cannot be opened here.
-const WHOLE: &str = "restore the whole backup beside the cluster: unibus-node restore DIR --hosts cluster.toml";
+const WHOLE: &str = "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
 /// Opens all messages of an encrypted room once, so that nothing is published when some cannot be read.
 async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
     // Its roster proves who may have sealed what.
     match client.room(saved.id).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {
-            let why =
-                "the room is encrypted; found no such room in the cluster any more, expected it with you as a member";
+            let why = "the room is encrypted, so it must still exist with you as a member, but found no such room in \
+                       the cluster any more";
             return Err(Failure::of_code(error.code, why).remedy(WHOLE));
         }
         there => there.during("get room")?,
@@ -190,8 +191,8 @@ async fn open(opener: &mut Opener, messages: Vec<Received>) -> Result<Vec<Receiv
             (Item::Message(message), Some(refusal)) => {
                 let why = format!("sequence {} cannot be opened on this device: {refusal}", message.sequence);
                 return Err(Failure::of_code(ErrorCode::Corrupt, why).remedy(format!(
-                    "run this as a member who can read all of the room (`unibusctl key backup restore` brings their keys \
-                     here), or {WHOLE}"
+                    "run this as a member who can read all of the room (`unibusctl key backup restore` restores \
+                     their keys on this device), or {WHOLE}"
                 )));
             }
             _ => {}
@@ -279,7 +280,7 @@ impl Copy {
             if entries <= self.before {
                 self.counts.known += u64::from(!is_part);
                 if is_part && self.is_shared {
-                    return Err(other_content(new, "messages of others between those of an earlier run"));
+                    return Err(other_content(new, "other messages mixed with those of an earlier run"));
                 }
                 if is_part {
                     self.parts.push(sequence, place_of(entries, &self.roster));

@@ -48,7 +48,7 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
                 () = interrupted() => {
                     match is_stream(&args.dir) {
                         true => out.hint("interrupted; the output is not a complete backup"),
-                        false => out.hint("interrupted; the same command goes on from here"),
+                        false => out.hint("interrupted; run the same command again to continue"),
                     }
                     return Err(Failure::interrupted());
                 }
@@ -58,7 +58,7 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
             tokio::select! {
                 done = Box::pin(extract::run(args, global, out)) => done?,
                 () = interrupted() => {
-                    out.hint("interrupted; the same command goes on from here");
+                    out.hint("interrupted; run the same command again to continue");
                     return Err(Failure::interrupted());
                 }
             }
@@ -98,14 +98,14 @@ fn verify(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
     let files = files_of(&record).map_err(Failure::local)?;
     let wrong = files.iter().filter_map(|file| backups.verify(*file).err());
     let wrong: Vec<String> = wrong.map(|error| error.to_string()).collect();
-    let remedy = "run `unibusctl backup create` again: it replaces these files where the cluster still has them";
+    let remedy = "run `unibusctl backup create` again; it replaces these files if the cluster still has them";
     told(&name, files.len(), &wrong, remedy, out)
 }
 
 /// Verifies a backup while it comes from standard input.
 fn verify_stream(name: Option<&str>, out: Output) -> Result<u8> {
     if io::stdin().is_terminal() {
-        let why = "backup verify -: standard input is a terminal, expected what `backup create -` wrote";
+        let why = "backup verify -: standard input is a terminal, expected an archive written by `backup create -`";
         return Err(Failure::usage(why).remedy("unibusctl backup verify - < FILE"));
     }
     let streamed = Streamed::read(io::stdin().lock(), "standard input", None)?;
@@ -124,7 +124,7 @@ fn told(name: &str, files: usize, wrong: &[String], remedy: &str, out: Output) -
         || json!({ "name": name, "files": files, "wrong": wrong }),
         || match wrong {
             [] => format!("{name}: whole, {total}"),
-            _ => format!("{name}: {} of {total} wrong\n{}", wrong.len(), wrong.join("\n")),
+            _ => format!("{name}: {} of {total} failed verification\n{}", wrong.len(), wrong.join("\n")),
         },
     )?;
     if wrong.is_empty() {

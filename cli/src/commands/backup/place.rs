@@ -83,7 +83,7 @@ impl Place {
         if found == expected {
             return Ok(());
         }
-        let why = format!("it has backups of cluster {found}, expected those of {expected}");
+        let why = format!("the folder holds backups of cluster {found}, expected backups of cluster {expected}");
         Err(Failure::local(why).remedy("name another folder"))
     }
 
@@ -176,7 +176,7 @@ impl Folder {
             read += file.length;
             if reported.elapsed() > REPORT {
                 reported = Instant::now();
-                out.hint(format!("{} of {} that are here already were verified", bytes(read), bytes(total)));
+                out.hint(format!("verified {} of {} that the folder already holds", bytes(read), bytes(total)));
             }
         }
         drop(verified);

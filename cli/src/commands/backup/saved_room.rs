@@ -55,7 +55,9 @@ impl SavedRoom {
         let level = record.source.as_ref().map_or(0, |source| source.feature_level);
         if level > FEATURE_LEVEL {
             let why = format!("backup {name}: found commands of level {level}, expected at most {FEATURE_LEVEL}");
-            return Err(Failure::local(why).remedy("use the unibusctl of the version that the cluster had"));
+            return Err(
+                Failure::local(why).remedy("use the unibusctl version that matches the cluster that was backed up")
+            );
         }
         let snapshot = |group| Snapshot::open(&backups, dir.join(&name), &record, group);
 
@@ -67,7 +69,9 @@ impl SavedRoom {
         let shard = meta.row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
         let shard = snapshot(GroupId(shard))?;
         let row = shard.row::<RoomRow>(&Key::Room(id))?;
-        let row = row.ok_or_else(|| Failure::local(format!("backup {name}: {subject} was just being made")))?;
+        let row = row.ok_or_else(|| {
+            Failure::local(format!("backup {name}: room {subject} was still being created when the backup was taken"))
+        })?;
         let files = shard.files_of(id, out)?;
         Ok(Self { id, row, owner: shard.owner, files })
     }
@@ -85,10 +89,12 @@ fn absent(subject: &Subject, name: &str, there: &[String]) -> Failure {
     let more = if there.len() > listed.len() { ", ..." } else { "" };
     let rooms = there.len();
     Failure::local(format!(
-        "backup {name}: found no room {subject}, expected one of its {rooms}: {}{more}",
+        "backup {name}: found no room {subject}, expected one of its {rooms} rooms: {}{more}",
         listed.join(", ")
     ))
-    .remedy("--at names an older backup, which may have it; unibusctl backup list DIR shows them")
+    .remedy(
+        "an older backup may contain the room: list them with `unibusctl backup list DIR`, and select one with --at",
+    )
 }
 
 /// The snapshot of a group in a backup.

@@ -45,7 +45,7 @@ impl Earlier {
             .map_err(|error| wrong(error.to_string()))?;
         let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
         let value: Value = serde_json::from_str(last)
-            .map_err(|error| wrong(format!("{error}; expected what a bench printed under --json")))?;
+            .map_err(|error| wrong(format!("{error}; expected the --json output of an earlier benchmark")))?;
         Ok(Self(value))
     }
 
@@ -54,8 +54,10 @@ impl Earlier {
         for setting in SETTINGS {
             let (old, new) = (&self.0[setting], &new[setting]);
             if old != new {
-                let message =
-                    format!("--compare: {setting}: found {old} in the earlier run, expected {new} as in this one");
+                let message = format!(
+                    "--compare: the runs differ in {setting}: found {old} in the earlier run, expected {new} as in \
+                     this run"
+                );
                 return Err(Failure::usage(message));
             }
         }

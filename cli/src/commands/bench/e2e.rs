@@ -98,5 +98,5 @@ fn describe(args: &BenchE2eArgs, rooms: &Rooms, places: &str, measured: &Measure
         .set("failed", measured.failure.is_some())
         .latency(measured)
         .note(rooms.describe())
-        .note("note: latency counts from the moment that a message was due")
+        .note("note: latency is measured from each message's scheduled send time")
 }

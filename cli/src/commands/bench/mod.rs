@@ -103,7 +103,8 @@ impl Rooms {
         for room in &self.subjects {
             let found = client.room(room).await.during(format!("bench, room {room}"))?;
             if found.policy.is_some_and(|policy| policy.encrypt) {
-                let why = "found an encrypted one, expected plaintext; `unibusctl bench seal` measures encrypted rooms";
+                let why = "found an encrypted room, expected a plaintext room; `unibusctl bench seal` measures \
+                           encrypted rooms";
                 return Err(Failure::usage(format!("bench, room {room}: {why}")));
             }
         }
@@ -126,7 +127,7 @@ impl Rooms {
 async fn nodes(client: &Client) -> Result<Vec<NodeEndpoint>> {
     let nodes = client.topology().await.during("bench, nodes of the cluster")?.nodes;
     match nodes.is_empty() {
-        true => Err(Failure::local("bench: the cluster names no node")),
+        true => Err(Failure::local("bench: the cluster reported no nodes")),
         false => Ok(nodes),
     }
 }

@@ -12,10 +12,10 @@ use crate::exit::Result;
 use crate::output::{Output, bytes, thousands};
 use crate::time::human;
 
-const CLOSED: &str = "note: closed loop: a publisher sends when an answer came, so a stall is counted once per message \
-                      on the way, not once per message that a fixed rate would have sent meanwhile (coordinated \
+const CLOSED: &str = "note: closed loop: a publisher sends only after an acknowledgement, so a stall affects only \
+                      the messages in flight, and latencies look better than they would at a fixed rate (coordinated \
                       omission)";
-const OPEN: &str = "note: open loop: latency counts from the moment that a message was due";
+const OPEN: &str = "note: open loop: latency is measured from each message's scheduled send time";
 
 /// Runs `bench publish`.
 pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Result<()> {
@@ -30,7 +30,7 @@ pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Resul
     let plan = Arc::new(plan);
     let (measured, was_interrupted) = drive(load::run(publishers, args.rate, &plan), &plan, out).await?;
     let load = match args.rate {
-        None => format!("{} publishers with {} on the way", args.publishers, args.in_flight),
+        None => format!("{} publishers with {} in flight", args.publishers, args.in_flight),
         Some(_) => format!("{} publishers", args.publishers),
     };
     let report = describe("bench_publish", (args.load.size, args.publishers, args.rate), &load, &rooms, &measured);

@@ -51,7 +51,7 @@ async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Clie
 }
 
 fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measured, users: &Measured) -> Report {
-    let mut headline = format!("{}, {} requests on the way", words("rooms", rooms), args.parallel);
+    let mut headline = format!("{}, {} requests in flight", words("rooms", rooms), args.parallel);
     if args.users > 0 {
         let of = |quantile| human(Duration::from_micros(users.latency.value_at_quantile(quantile)));
         headline = format!("{}, p50 {}, p99 {}\n{headline}", words("users", users), of(0.5), of(0.99));

@@ -81,7 +81,9 @@ pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<(
     let ((), again) = time(say(&publisher, &seals, 1, 16)).await?;
     let ((), sealed) = time(say(&publisher, &seals, args.messages, args.size as usize)).await?;
     let ((), opened) = time(read(&client, &subject, from, args.messages + 1)).await?;
-    let note = format!("note: latency is that of {ALONE} messages, each sealed and acknowledged before the next");
+    let note = format!(
+        "note: latency was measured on {ALONE} messages, each encrypted and acknowledged before the next was sent"
+    );
     report(args, &subject, [first, again, sealed, opened]).latency(&alone).note(note).print(&args.earlier, out)
 }
 

@@ -62,8 +62,7 @@ fn describe(dead: &DeadMessage) -> Value {
 async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
     let (is_one, mut rows, mut first) = (rooms.as_subject().is_some(), Vec::new(), None);
     for subject in &subjects_with(client, rooms, name).await? {
-        let found =
-            client.dead_messages(subject, name).await.during(format!("dead messages of {name} in {subject}"))?;
+        let found = client.dead_messages(subject, name).await.during(format!("dead letters of {name} in {subject}"))?;
         if out.json {
             let messages: Vec<_> = found.iter().map(describe).collect();
             let value = json!({ "subject": subject.as_str(), "name": name.as_str(), "messages": messages });
@@ -101,7 +100,7 @@ async fn show(
     let step = format!("dead message {sequence} of {name} in {subject}");
     let dead = client.dead_messages(subject, name).await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
-        let message = format!("{step}: it is not set aside");
+        let message = format!("{step}: this message is not set aside as a dead letter");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
     };
     let mut opener = Opener::new(sealer(client.clone())?);
@@ -140,7 +139,8 @@ async fn chosen_rooms(
 ) -> Result<Vec<Subject>> {
     match sequences.first() {
         Some(&sequence) if rooms.as_subject().is_none() => {
-            Err(own_sequences(sequence, rooms).remedy("name one room, or leave the sequences out"))
+            Err(own_sequences(sequence, rooms)
+                .remedy("name one room instead of a filter, or omit the sequence numbers"))
         }
         _ => subjects_with(client, rooms, name).await,
     }
@@ -156,7 +156,7 @@ pub(super) async fn chosen_messages(
 ) -> Result<Vec<DeadMessage>> {
     let mut dead = client.dead_messages(subject, name).await.during(step)?;
     if let Some(other) = sequences.iter().find(|sequence| dead.iter().all(|dead| dead.sequence != **sequence)) {
-        let message = format!("{step}: sequence {other} is not set aside; nothing was changed");
+        let message = format!("{step}: sequence {other} is not set aside as a dead letter; nothing was changed");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
     }
     dead.retain(|dead| sequences.is_empty() || sequences.contains(&dead.sequence));
@@ -180,7 +180,7 @@ pub async fn retry(
 }
 
 async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
-    let step = format!("retry the dead of {name} in {subject}");
+    let step = format!("retry the dead letters of {name} in {subject}");
     let consumer = client.consumer(subject, name.clone());
     let mut retried = 0;
     loop {
@@ -195,7 +195,10 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
         consumer.nak(chosen, Duration::ZERO).await.during(&step)?;
     }
     if retried < sequences.len() as u64 {
-        let message = format!("{retried} of {} were dead; the others are delivered without a retry", sequences.len());
+        let message = format!(
+            "only {retried} of {} messages were dead letters; the others are delivered without a retry",
+            sequences.len()
+        );
         return Err(Failure::local(message).during(step).remedy(format!("unibusctl consumer list {subject}")));
     }
     Ok(retried)
@@ -210,7 +213,7 @@ async fn give_up(
     out: Output,
 ) -> Result<()> {
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
-        let step = format!("drop the dead of {name} in {subject}");
+        let step = format!("drop the dead letters of {name} in {subject}");
         let chosen = chosen_messages(client, subject, name, sequences, &step).await?;
         let dropped = chosen.len() as u64;
         let chosen = chosen.iter().map(|dead| Sequence(dead.sequence));

@@ -40,7 +40,7 @@ impl<'a> Mover<'a> {
         let refused = |why: String| Failure::local(format!("{step}: {why}; nothing was changed"));
         if chosen.iter().all(|subject| subject == to) {
             let retry = "`unibusctl consumer dead retry` delivers them again";
-            return Err(refused("they are in that room".into()).remedy(retry));
+            return Err(refused("the dead letters are already in that room".into()).remedy(retry));
         }
         let policy = async |room: &Subject| -> Result<RoomPolicy> {
             Ok(client.room(room).await.during(&step)?.policy.unwrap_or_default())
@@ -53,7 +53,7 @@ impl<'a> Mover<'a> {
         }
         for subject in chosen {
             if !target.encrypt && policy(subject).await?.encrypt {
-                let why = format!("{subject} is encrypted, and nodes could read its messages in {to}");
+                let why = format!("{subject} is encrypted but {to} is not, so the nodes could read the moved messages");
                 return Err(refused(why).remedy("name an encrypted room"));
             }
         }

@@ -41,7 +41,8 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
     };
     let text = text.map_err(|error| Failure::local(format!("read {name}: {error}; nothing was changed")))?;
     let wanted = Org::parse(&text).map_err(|why| {
-        Failure::usage(format!("{name}: {why}; nothing was changed")).remedy("unibusctl export shows the form")
+        Failure::usage(format!("{name}: {why}; nothing was changed"))
+            .remedy("`unibusctl export` prints an example of the file format")
     })?;
     let is_active = |user: &str| wanted.users.get(user).is_some_and(|user| !user.revoked);
     if let Some(user) = args.reinstate.iter().find(|user| !is_active(user.as_str())) {
@@ -62,7 +63,9 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
         {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
                 let step = format!("{change}, after {}", count(done.len() as u64, "change"));
-                return Err(failure.during(step).remedy("run the same command again: it makes only what is missing"));
+                return Err(failure
+                    .during(step)
+                    .remedy("run the same command again; it applies only the remaining changes"));
             }
             cannot.push(format!("{change}: {}", failure.message));
             continue;

@@ -80,10 +80,15 @@ impl Differ<'_> {
                 continue;
             };
             if known.key != *key {
-                let why = format!("user {user} has another key in the cluster: unibusctl user rekey {user} --key FILE");
+                let why = format!(
+                    "user {user} has another key in the cluster than in the file; to replace it, run: unibusctl user \
+                     rekey {user} --key FILE"
+                );
                 self.plan.cannot.push(why);
             } else if user == self.me && (known.role, known.revoked) != (*role, *revoked) {
-                self.plan.cannot.push(format!("user {user} runs this command: another admin must change their access"));
+                self.plan
+                    .cannot
+                    .push(format!("user {user} is you, and you cannot change your own access; ask another admin"));
             } else {
                 if *revoked && !known.revoked {
                     self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user });
@@ -168,9 +173,10 @@ impl Differ<'_> {
 
     fn policy(&mut self, subject: &str, known: &Room, wanted: &Room) {
         if (known.encrypted, known.stored) != (wanted.encrypted, wanted.stored) {
-            self.plan
-                .cannot
-                .push(format!("room {subject} is encrypted and stored, or not, for good: make another room"));
+            self.plan.cannot.push(format!(
+                "room {subject}: `encrypted` and `stored` cannot be changed after a room is created; make another \
+                 room instead"
+            ));
             return;
         }
         if known.policy() == wanted.policy() && known.retain_work == wanted.retain_work {
@@ -184,7 +190,11 @@ impl Differ<'_> {
             || shrinks(known.retain_messages, wanted.retain_messages);
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone() };
         match drops {
-            true => self.remove(Removal::Messages, format!("messages of room {subject} that would be dropped"), change),
+            true => self.remove(
+                Removal::Messages,
+                format!("messages of room {subject} that the new retention would delete"),
+                change,
+            ),
             false => self.plan.changes.push(change),
         }
     }
@@ -197,7 +207,8 @@ impl Differ<'_> {
                 Some(known) if *known == role => {}
                 Some(_) if user == self.me => {
                     let why = format!(
-                        "member {user} of room {subject} runs this command: another admin of it must change their role"
+                        "member {user} of room {subject} is you, and you cannot change your own role; ask another \
+                         admin of the room"
                     );
                     self.plan.cannot.push(why);
                 }

@@ -38,8 +38,9 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
 
 fn user_of(user: &v1::User) -> Result<User> {
     let key = user.user_key[..].try_into();
-    let key =
-        key.map_err(|_| Failure::local(format!("user {}: a key of {} bytes", user.handle, user.user_key.len())))?;
+    let key = key.map_err(|_| {
+        Failure::local(format!("user {}: found a key of {} bytes, expected 32", user.handle, user.user_key.len()))
+    })?;
     Ok(User { key, role: user.role().into(), revoked: user.status() == UserStatus::Revoked })
 }
 

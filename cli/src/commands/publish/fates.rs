@@ -68,8 +68,8 @@ impl Fates {
             Some((first, _)) if self.is_doubtful && self.is_refused => {
                 let subject = &args.subject;
                 format!(
-                    "unibusctl sub {subject} --from earliest --until-end   shows what is stored; continue after it \
-                     with --from-line, {first} or more"
+                    "unibusctl sub {subject} --from earliest --until-end   shows what is stored; then continue with \
+                     --from-line and the first missing line ({first} or later)"
                 )
             }
             // The refused message has used up its number, and the producer stores nothing after it: another one
@@ -81,7 +81,7 @@ impl Fates {
                     None => again,
                 };
                 let again = if args.lines { again.with("--from-line", &first.to_string()) } else { again };
-                format!("{}{input}   continues once that is repaired", again.line())
+                format!("{}{input}   continues after you have fixed the cause", again.line())
             }
             _ if args.producer.is_some() || args.resume.is_some() => {
                 format!("{}{input}   continues{from}: nothing is stored twice", again.line())

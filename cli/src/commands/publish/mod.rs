@@ -41,12 +41,12 @@ const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
 /// Runs `pub`.
 pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     if args.body.is_none() && !args.lines && !body::is_piped() {
-        let remedy = "name the message after the room; `-` or a pipe gives it on standard input, and `--lines` makes one \
-                      of each line there";
+        let remedy = "give the message as an argument after the room, or pipe it to standard input; with `--lines`, \
+                      each input line becomes a message";
         return Err(Failure::usage(format!("publish to {}: found no message", args.subject)).remedy(remedy));
     }
     if args.lines && out.err_tty && std::io::IsTerminal::is_terminal(&std::io::stdin()) {
-        out.hint("reading lines from the terminal; Ctrl-D ends");
+        out.hint("reading lines from the terminal; press Ctrl-D to finish");
     }
     let step = format!("publish to {}", args.subject);
     if args.lines && !args.skip_long {
@@ -83,11 +83,13 @@ fn check_lines(from: u64) -> Result<()> {
 }
 
 fn too_long(line: u64, size: u64, stored: &str) -> Failure {
-    let message =
-        format!("line {line} has {size} bytes ({}), a message has at most {BODY_BYTES_MAX}{stored}", bytes(size));
+    let message = format!(
+        "line {line} has {size} bytes ({}), but a message may have at most {BODY_BYTES_MAX}{stored}",
+        bytes(size)
+    );
     let command = Again::of_process().with_flag("--skip-long").line();
     let input = source();
-    Failure::of_code(ErrorCode::Invalid, message).remedy(format!("{command}{input}   leaves such lines out"))
+    Failure::of_code(ErrorCode::Invalid, message).remedy(format!("{command}{input}   skips lines that are too long"))
 }
 
 /// Continues the earlier run that the arguments name, or begins one that can be continued.

@@ -87,7 +87,7 @@ impl Tally {
         let place = match self.first {
             Some(first) if first == self.last => format!("sequence {first}"),
             Some(first) => format!("sequence {first}..{}", self.last),
-            None => "at places that are not kept any more".into(),
+            None => "at sequence numbers that are not kept any more".into(),
         };
         let split = match self.known {
             0 => String::new(),
@@ -166,7 +166,7 @@ impl Report {
         if let [first, more @ ..] = &tally.left_out[..] {
             let more =
                 if more.is_empty() { String::new() } else { format!(" and {} more", thousands(more.len() as u64)) };
-            out.talk(format!("left out, as they are too long for a message: line {first}{more}"));
+            out.talk(format!("skipped because they exceed the message size limit: line {first}{more}"));
         }
         if args.lines && tally.total() > 0 {
             let seconds = self.took.as_secs_f64().max(0.001);

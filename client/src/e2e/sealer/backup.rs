@@ -76,7 +76,10 @@ impl<P: Platform> Sealer<P> {
         let Some(signed) = &answer.backup else { return Ok(None) };
         let identity = self.client.identity();
         let planted = |error: SignatureError| {
-            let message = format!("backup of {}: {error}: a node has planted it", identity.handle);
+            let message = format!(
+                "backup of {}: {error}: the backup is not authentic, so a node has planted it",
+                identity.handle
+            );
             Error::new(ErrorCode::Corrupt, message)
         };
         match signed.verify(self.client.cluster_id(), &[identity.user_key.as_bytes()]) {
@@ -171,7 +174,7 @@ impl<P: Platform> Sealer<P> {
         let missing = || Error::new(ErrorCode::Invalid, format!("{handle} has no backup"));
         let (backup, mut answer, of_earlier_key) = self.signed_backup().await?.ok_or_else(missing)?;
         if key.check() != backup.key_check {
-            let message = format!("this is not the recovery key of the backup of {handle} that was begun last");
+            let message = format!("this recovery key does not belong to the latest key backup of {handle}");
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
         let mut restored = Restored { of_earlier_key, ..Restored::default() };

@@ -167,8 +167,9 @@ impl<P: Platform> Sealer<P> {
         match known {
             Some(known) if known != id.to_string() || !is_encrypted => {
                 let message = format!(
-                    "{subject}: it was the encrypted room {known} before, and a node says that it is {} room {id}, but \
-                     shows no signature of an admin who removed the first one; nothing was sent",
+                    "{subject}: it was the encrypted room {known} before, and a node says that it is now {} room \
+                     {id}, but the node shows no signature of an admin who removed the original room; nothing was \
+                     sent",
                     if is_encrypted { "the encrypted" } else { "the plaintext" }
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
@@ -176,7 +177,8 @@ impl<P: Platform> Sealer<P> {
             _ if is_encrypted && state.rosters[&id].subject() != subject.as_str() => {
                 let signed = state.rosters[&id].subject();
                 let message = format!(
-                    "{subject}: a node says that it is room {id}, which was made as {signed:?}; nothing was sent"
+                    "{subject}: a node says that it is room {id}, but that room was created as {signed:?}; nothing \
+                     was sent"
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
@@ -278,7 +280,10 @@ impl<P: Platform> Sealer<P> {
             }
             state.checked.remove(&room);
         }
-        Err(Error::new(ErrorCode::EpochStale, format!("room {room}: its members changed {SEALS_MAX} times meanwhile")))
+        Err(Error::new(
+            ErrorCode::EpochStale,
+            format!("room {room}: its members changed {SEALS_MAX} times while the message was being sent"),
+        ))
     }
 
     async fn seal(

@@ -129,7 +129,7 @@ impl<P: Platform> Sealer<P> {
             self.state.lock().await.people.insert(user.clone(), known.clone());
             return Ok((user, known));
         }
-        let whose = user.map_or("anybody whom this device has met".into(), ToString::to_string);
+        let whose = user.map_or("any user known to this device".into(), ToString::to_string);
         Err(Error::new(ErrorCode::DeviceNotFound, format!("device {device} is not an active device of {whose}")))
     }
 }

@@ -84,8 +84,8 @@ impl<P: Platform> Sealer<P> {
             } else if devices.user == self.client.identity().handle {
                 let message = format!(
                     "room {room}: its admins have signed your earlier key, so other members would reject what you \
-                     publish; one of them removes you and adds you again: unibusctl room member remove SUBJECT {0}, then \
-                     unibusctl room member add SUBJECT {0} --role member",
+                     publish; you can publish once an admin of the room removes you and adds you again: unibusctl \
+                     room member remove SUBJECT {0}, then unibusctl room member add SUBJECT {0} --role member",
                     devices.user
                 );
                 return Err(Error::new(ErrorCode::Forbidden, message));
@@ -216,7 +216,10 @@ impl<P: Platform> Sealer<P> {
             let key = signed.verify::<OneTimeKey>(self.client.cluster_id(), &[&to.bundle.ed25519_key]).ok();
             let key = key.filter(|key| key.user == to.user.as_str() && key.device_id == to.device.0[..]);
             let key = key.ok_or_else(|| {
-                let message = format!("one-time key of device {} of {}: a node has swapped it", to.device, to.user);
+                let message = format!(
+                    "one-time key of device {} of {}: its signature is not valid, so a node has replaced it",
+                    to.device, to.user
+                );
                 Error::new(ErrorCode::Corrupt, format!("{message}; nothing was sent"))
             })?;
             keys.insert(to.device, key.key.to_vec());
@@ -226,7 +229,7 @@ impl<P: Platform> Sealer<P> {
 }
 
 fn other_key(user: &Handle) -> Error {
-    let what = "a node says that their key is another one than the room's admins signed; nothing was sent";
+    let what = "a node reports a different key for this user than the one the room's admins signed; nothing was sent";
     Error::new(ErrorCode::Corrupt, format!("devices of {user}: {what}"))
 }
 

@@ -95,7 +95,12 @@ impl<P: Platform> Sealer<P> {
             roster.extend(entries)?;
             roster.follow(bumps);
         }
-        let empty = || format!("roster of room {room}: found no event, expected its creation: a node lies");
+        let empty = || {
+            format!(
+                "roster of room {room}: found no event, expected at least the room's creation, so a node lies about \
+                 this room"
+            )
+        };
         roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
     }
 
@@ -120,9 +125,9 @@ impl<P: Platform> Sealer<P> {
         if seen.is_ahead_of(&roster) {
             let subject = roster.subject();
             let message = format!(
-                "{subject}: its roster lacks a change that this device has seen, such as a member's removal: a node \
-                 lies, or the cluster was restored from a backup; nothing was sent. Only if an admin confirms a \
-                 restore: unibusctl room accept-restore {subject}"
+                "{subject}: its roster lacks a change that this device has seen, such as a member's removal. Either \
+                 a node lies, or the cluster was restored from a backup; nothing was sent. If an admin confirms the \
+                 restore, and only then, run: unibusctl room accept-restore {subject}"
             );
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
@@ -169,8 +174,8 @@ impl Seen {
             return Ok(());
         }
         let message = format!(
-            "roster of room {room}: it begins with another creation than this device saw before: a node lies; nothing \
-             was sent. Tell the cluster's admins, and use another node"
+            "roster of room {room}: its creation event differs from the one that this device saw before, so a node \
+             lies; nothing was sent. Tell the cluster's admins, and use another node"
         );
         Err(Error::new(ErrorCode::Corrupt, message))
     }

@@ -75,10 +75,10 @@ impl<P: Platform> Sealer<P> {
     fn used_twice(&self, error: &Error) -> Error {
         let identity = self.client.identity();
         let message = format!(
-            "one-time keys of device {} of {}: another machine publishes others at the same time; give each machine a \
-             device of its own: run `unibusctl device add --out NAME.identity` where the identity file of {} is, move \
-             NAME.identity to the other machine, and name it there: `unibusctl profile add NAME --identity \
-             NAME.identity --ca client-ca.crt --node HOST:PORT` ({})",
+            "one-time keys of device {} of {}: another machine is using the same device at the same time. Give each \
+             machine its own device: run `unibusctl device add --out NAME.identity` on the machine that has the \
+             identity file of {}, move NAME.identity to the other machine, and run there: `unibusctl profile add \
+             NAME --identity NAME.identity --ca client-ca.crt --node HOST:PORT` ({})",
             identity.device_id(),
             identity.handle,
             identity.handle,
