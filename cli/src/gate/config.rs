@@ -228,6 +228,22 @@ mod tests {
     }
 
     #[test]
+    fn the_reference_lists_every_key() {
+        let page = include_str!("../../../docs/reference/gate.md");
+        for table in ["", "[tls]", "[[token]]", "[[hook]]", "[[forward]]"] {
+            // The refusal of an unknown key names all known ones.
+            let refusal = toml::from_str::<Config>(&format!("{table}\nunknown = 1")).unwrap_err();
+            let known: Vec<&str> = refusal.message().split('`').skip(3).step_by(2).collect();
+
+            let title = if table.is_empty() { "Top level".into() } else { format!("`{table}`") };
+            let section = page.split("\n## ").find(|section| section.starts_with(&title)).expect(table);
+            let listed: Vec<&str> =
+                section.lines().filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
+            assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(known), "{title}");
+        }
+    }
+
+    #[test]
     fn errors_name_the_line_and_what_is_wrong_there() {
         let hash = "0".repeat(64);
         for (written, line, words) in [
