@@ -1,9 +1,10 @@
 //! Tells the crate how far it is optimised, which `cfg!` cannot.
 
 fn main() {
+    let is_debug = std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some();
     let suffix = match std::env::var("OPT_LEVEL").as_deref() {
-        Ok("0") => "+debug",
-        Ok("1") => "+try",
+        Ok("0" | "1") if is_debug => "+debug",
+        Ok("0" | "1") => "+try",
         _ => "",
     };
     println!("cargo::rustc-env=UNIBUS_BUILD_SUFFIX={suffix}");

@@ -14,15 +14,15 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
     let demo = Dev::start_command(Command::new(node()), "demo", home, "my cluster");
     let said = demo.said();
     let read = said.split("$ unibusctl sub hello").nth(1).expect("it reads the room");
-    assert!(read.contains("admin  only members can read this"), "{said}");
+    assert!(read.contains("admin\tonly members can read this"), "{said}");
     assert!(demo.ok("unibusctl room info hello --json").contains(r#""encrypt":true"#));
 
     let next = said.split("From another terminal:\n").nth(1).and_then(|rest| rest.split("\n\n").next()).unwrap();
     let pasted = demo.ok(&format!("set -e\n{next}"));
-    assert!(pasted.contains("admin  the door code is 4711"), "{pasted}");
+    assert!(pasted.contains("admin\tthe door code is 4711"), "{pasted}");
 
     let again = Dev::start_command(Command::new(node()), "demo", demo.stop(), "my cluster");
-    assert_eq!(again.said().matches("admin  only members can read this").count(), 2, "{}", again.said());
+    assert_eq!(again.said().matches("admin\tonly members can read this").count(), 2, "{}", again.said());
 }
 
 #[test]
