@@ -355,7 +355,7 @@ fn a_node_that_runs_is_asked_with_what_its_admin_port_wants_to_see() {
 
         let check = program(root.path()).arg("check-config").arg(&config).output().expect("run");
         let said = String::from_utf8_lossy(&check.stdout);
-        assert!(check.status.success() && said.contains("node 1 (n1) runs"), "{check:?}");
+        assert!(check.status.success() && said.contains("node 1 (n1) is running"), "{check:?}");
         drop(node.stdin.take());
         node.wait().expect("ended");
     }

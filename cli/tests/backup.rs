@@ -97,7 +97,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     };
     refused(
         "unibusctl backup extract kept c.gone --as old.gone",
-        "found no room c.gone, expected one of its 3: c.plain",
+        "found no room c.gone, expected one of its 3 rooms: c.plain",
     );
     refused("unibusctl backup extract kept c.short --as old.plain", "old.plain: found other messages");
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");

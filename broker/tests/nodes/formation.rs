@@ -141,7 +141,7 @@ fn a_promise_to_another_plan_is_refused() {
     let (second, first) = (cluster.start(2), cluster.start(1));
     until("node 2 has promised", || {
         let reasons = second.node.not_ready().join("");
-        if reasons.contains("to form the cluster") { Ok(()) } else { Err(reasons) }
+        if reasons.contains("requires all nodes to be running") { Ok(()) } else { Err(reasons) }
     });
     drop((first, second));
     let path = cluster.folder(2).join("node.toml");

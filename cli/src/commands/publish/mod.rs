@@ -41,8 +41,8 @@ const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
 /// Runs `pub`.
 pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     if args.body.is_none() && !args.lines && !body::is_piped() {
-        let remedy = "give the message as an argument after the room, or pipe it to standard input; with `--lines`, \
-                      each input line becomes a message";
+        let remedy = "give the message as an argument after the room, or `-` to read it from standard input; with \
+                      `--lines`, each input line becomes a message";
         return Err(Failure::usage(format!("publish to {}: found no message", args.subject)).remedy(remedy));
     }
     if args.lines && out.err_tty && std::io::IsTerminal::is_terminal(&std::io::stdin()) {
