@@ -146,8 +146,12 @@ def file(cluster: Cluster, settings: Settings) -> Iterator[Figure]:
     """like upload, with as many bytes as TCP has just carried from the leader to both followers"""
     room = cluster.create_room("file", "--plaintext")
     cluster.settle()
-    leader, *followers = (cluster.network.hosts[node] for node in cluster.roles(room))
+    roles = cluster.roles(room)
+    leader, *followers = (cluster.network.hosts[node] for node in roles)
     size = min(tcp_bytes(leader, followers, settings.transfer_seconds))
+    # While TCP fills its queues, the leader's host can be far enough to give its groups away.
+    wait_for("the leadership to return", lambda: cluster.roles(room)[0] == roles[0])
+    cluster.settle()
     seconds, figures = put_file(cluster, room, size)
     yield from against_tcp(size, seconds, settings)
     yield from figures
