@@ -49,9 +49,9 @@ fn allowed_ms(log_time: &LogTime, until: u64) -> i64 {
     let began = log_time.clocks.iter().filter(|(at, _)| *at <= until);
     let most = began.map(|(at, errors)| {
         let mut known = errors.clone();
-        for (_, before) in
-            log_time.clocks.iter().filter(|(before, _)| (at.saturating_sub(KNOWN_FOR)..*at).contains(before))
-        {
+        // The errors that held when that time began count as well, however long ago they were set.
+        let first = log_time.clocks.iter().rposition(|(set, _)| *set <= at.saturating_sub(KNOWN_FOR)).unwrap_or(0);
+        for (_, before) in log_time.clocks[first..].iter().take_while(|(set, _)| set < at) {
             known.iter_mut().zip(before).for_each(|(error, before)| *error = (*error).max(*before));
         }
         known.sort_unstable_by(|a, b| b.cmp(a));
@@ -118,6 +118,18 @@ mod tests {
         assert_eq!(broken(&two), Some(AHEAD), "the second clock was right then");
         two.log_time.ahead = ahead(6 * SECOND, HOUR_MS);
         assert_eq!(broken(&two), None, "nobody can tell which are right");
+    }
+
+    #[test]
+    fn a_clock_that_was_wrong_for_long_counts_until_its_readings_are_too_old() {
+        let verdict = |second_from: u64| {
+            let mut history = history(None);
+            history.log_time.clocks.extend([(10 * SECOND, vec![0, 0, 0]), (second_from, vec![0, HOUR_MS, 0])]);
+            history.log_time.ahead = vec![Ahead { at: second_from, replica: "n3 in group 1".into(), by_ms: HOUR_MS }];
+            broken(&history)
+        };
+        assert_eq!(verdict(11 * SECOND), None);
+        assert_eq!(verdict(14 * SECOND), Some(AHEAD));
     }
 
     #[test]

@@ -39,6 +39,9 @@ use cluster::{Cluster, client_address};
 
 /// Longest time until a cluster of blank nodes forms, and until a healed one serves.
 pub(crate) const READY: Duration = Duration::from_secs(30);
+/// Round trips that a healed cluster may need beyond [`READY`]. A node fetches damaged files one after another, in
+/// about three round trips each, and a run has a few dozen files.
+const REPAIR_ROUND_TRIPS: u32 = 100;
 /// Interval at which replicas are asked for reports.
 pub(crate) const SAMPLE: Duration = Duration::from_millis(50);
 
@@ -439,6 +442,8 @@ impl Run {
             }
             self.cluster.start(id);
         }
-        self.cluster.wait_ready(READY).await.map_err(liveness)
+        let round_trip_ms = self.cluster.hub().geography().routes().iter().map(|route| route.round_trip_ms).max();
+        let repair = Duration::from_millis(round_trip_ms.unwrap_or(0)) * REPAIR_ROUND_TRIPS;
+        self.cluster.wait_ready(READY + repair).await.map_err(liveness)
     }
 }
