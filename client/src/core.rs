@@ -54,6 +54,8 @@ pub(crate) struct Core<P: Platform> {
 /// The kind of a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
+    /// Changes nothing, and is not repeated if it fails.
+    Probe,
     /// Changes state.
     Change,
     /// Changes nothing: while a node is silent, another one is asked as well.
@@ -197,6 +199,16 @@ impl<P: Platform> Core<P> {
         self.typed(self.config.patience.min(patience), target, Kind::Change, attempt)
     }
 
+    /// Makes a call that changes nothing, with a time limit of its own and without retries.
+    pub fn probe<'a, T: Send + 'static>(
+        &'a self,
+        patience: Duration,
+        target: &'a Target,
+        attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
+    ) -> BoxFuture<'a, Result<T, Error>> {
+        self.typed(self.config.patience.min(patience), target, Kind::Probe, attempt)
+    }
+
     /// Makes a call whose machinery is compiled once for all types of answers.
     fn typed<'a, T: Send + 'static>(
         &'a self,
@@ -251,11 +263,11 @@ impl<P: Platform> Core<P> {
             let now = self.platform.now();
             // A node waits for a leader before it reports that there is none; the next answer would take as long.
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
-            if !error.is_transient() || now + pause + waits > deadline.lock().at() {
+            if kind == Kind::Probe || !error.is_transient() || now + pause + waits > deadline.lock().at() {
                 let error = error.or_said(said);
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
-                    Kind::Read => Error { outcome: Outcome::None, ..error },
+                    Kind::Read | Kind::Probe => Error { outcome: Outcome::None, ..error },
                     _ if lost => error.after_lost_attempt(),
                     _ => error,
                 });

@@ -20,8 +20,8 @@ use unibus_raft_store::{Committed, ProposeError};
 use super::deadline::Deadline;
 use super::space::FULL_HINT;
 use super::{Shards, clock};
-use crate::cluster::peer::describe_cut;
 use crate::cluster::peer::link::LinkError;
+use crate::cluster::peer::{CUT_SILENCE, describe_cut};
 use crate::failure::Failure;
 
 /// Pause between two attempts: an election takes about 300 ms.
@@ -323,8 +323,12 @@ impl<E: Env> Shards<E> {
         let end =
             |id: NodeId| nodes.iter().find(|node| node.node_id == id.0).map(|node| (&*node.name, &*node.peer_address));
         let links: Vec<_> = self.peers().reports(|status| status.links.clone()).into_values().flatten().collect();
-        let running =
-            silent.iter().find(|node| links.iter().any(|link| link.node_id == node.0 && link.silent_seconds == 0));
+        let own_links = self.peers().links();
+        let is_running = |node: &&NodeId| {
+            own_links.iter().any(|link| link.node_id == node.0 && link.silent_seconds >= CUT_SILENCE.as_secs())
+                && links.iter().any(|link| link.node_id == node.0 && link.silent_seconds == 0)
+        };
+        let running = silent.iter().find(is_running);
         if let Some((own, other)) = end(self.node()).zip(running.copied().and_then(end)) {
             return describe_cut(own, other);
         }
@@ -350,6 +354,11 @@ impl<E: Env> Shards<E> {
             (_, true) => {
                 format!("all {all} voters are reachable from node {}, and an election is under way", self.node())
             }
+            (_, false) if up >= needed => format!(
+                "{up} of {all} voters are reachable from node {}, which is enough to elect a leader; {}",
+                self.node(),
+                self.remedy_for_silent(&lost)
+            ),
             (_, false) => format!(
                 "{up} of {all} voters are reachable from node {}, {needed} are needed; {}",
                 self.node(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use unibus_proto::id::GroupId;
+use unibus_proto::v1::GetStatusResponse;
 
 use super::*;
 use crate::sim::geography::Route;
@@ -98,6 +99,35 @@ fn p11_after_a_partial_cut_the_node_that_reaches_all_leads_and_the_cut_is_named(
             assert_eq!(node.not_ready(), [""; 0]);
             let problems = node.service().status().problems.concat();
             assert!(problems.contains("n1 and n3 cannot reach each other on UDP 7401"), "{problems}");
+        }
+    });
+}
+
+#[test]
+fn status_comes_from_a_node_that_reaches_the_others_whichever_is_asked_first() {
+    apart([20; 3], async |run, _| {
+        for (cut_from, expected) in [(3, [true, true, true]), (2, [false, true, true])] {
+            cut(run, 1, cut_from);
+            SimRuntime::sleep(12 * SECOND).await;
+            let config = unibus_client::ClientConfig::new([&run.load.addresses[0]]);
+            let client = Client::unconnected(run.platform(0), config, run.identity.clone());
+            let reachable = |status: GetStatusResponse| status.nodes.iter().map(|it| it.reachable).collect::<Vec<_>>();
+            assert_eq!(reachable(client.status(None).await.unwrap()), expected);
+            assert!(!reachable(client.status(Some("n1")).await.unwrap())[2], "the view of a node that is named");
+        }
+    });
+}
+
+#[test]
+fn a_node_that_has_just_died_is_not_blamed_on_the_firewall() {
+    apart([20, 20, 300], async |run, _| {
+        cut(run, 3, 1);
+        cut(run, 3, 2);
+        let survivor = run.cluster.node(NodeId(1)).expect("it runs").service();
+        for _ in 0..100 {
+            SimRuntime::sleep(SECOND / 10).await;
+            let said = survivor.shards().no_leader(GroupId::META).message;
+            assert!(!said.contains("cannot reach each other") && !said.contains("are needed"), "{said}");
         }
     });
 }

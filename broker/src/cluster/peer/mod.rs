@@ -13,6 +13,10 @@ pub mod quic;
 pub mod stream;
 mod transport;
 
+/// Silence after which a peer that another node still hears is cut off, and not dead. Until then, that node may not
+/// have noticed its death.
+pub(crate) const CUT_SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// Describes a broken link between two running nodes, each given by its name and peer address.
 pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
     let (first, first_address) = one.min(other);

@@ -7,7 +7,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::{NodeStatus, ReplicaStatus};
 
-use crate::cluster::peer::describe_cut;
+use crate::cluster::peer::{CUT_SILENCE, describe_cut};
 use crate::node::replica_health::name_groups;
 
 /// Lag, in entries, from which a replica is reported: a busy group writes this much in a second.
@@ -96,11 +96,11 @@ fn link_silence(node: &NodeStatus, other: &NodeStatus) -> Option<Duration> {
 /// Reports pairs of running nodes that do not hear each other.
 fn cut_links(nodes: &[NodeStatus], problems: &mut Problems) {
     let has_been_running = |node: &&NodeStatus| match node.reachable {
-        true => Duration::from_millis(node.uptime_ms) >= SILENT_MAX,
+        true => Duration::from_millis(node.uptime_ms) >= CUT_SILENCE,
         false => nodes.iter().any(|witness| link_silence(witness, node) == Some(Duration::ZERO)),
     };
     for unheard in nodes.iter().filter(has_been_running) {
-        for node in nodes.iter().filter(|node| link_silence(node, unheard) >= Some(SILENT_MAX)) {
+        for node in nodes.iter().filter(|node| link_silence(node, unheard) >= Some(CUT_SILENCE)) {
             let text = describe_cut((&node.name, &node.peer_address), (&unheard.name, &unheard.peer_address));
             problems.insert((Severity::Degraded, text));
         }
