@@ -195,3 +195,15 @@ fn a_named_producer_stores_nothing_twice_after_a_restore() {
 
     assert!(String::from_utf8_lossy(&again.stderr).contains("0 stored now, 200 known already"), "{again:?}");
 }
+
+#[test]
+fn only_damaged_files_that_a_backup_needs_are_reported() {
+    let dev = Dev::start();
+    dev.ok("mkdir -p backups/files && echo foreign >backups/files/$(echo foreign | sha256sum | cut -c1-64)");
+    let said = dev.fails("unibusctl backup create backups", &[0]);
+    assert!(!said.contains("warning"), "{said}");
+
+    dev.ok("unibusctl room create later && for file in backups/files/*; do echo damaged >>$file; done");
+    let said = dev.fails("unibusctl backup create backups", &[0]);
+    assert!(said.contains("older backups need it"), "{said}");
+}

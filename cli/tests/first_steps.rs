@@ -14,7 +14,7 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
     let demo = Dev::start_command(Command::new(node()), "demo", home, "my cluster");
     let said = demo.said();
     let read = said.split("$ unibusctl sub hello").nth(1).expect("it reads the room");
-    assert!(read.contains("admin\tonly members can read this"), "{said}");
+    assert!(read.contains("admin\ta first message"), "{said}");
     assert!(demo.ok("unibusctl room info hello --json").contains(r#""encrypt":true"#));
 
     let next = said.split("From another terminal:\n").nth(1).and_then(|rest| rest.split("\n\n").next()).unwrap();
@@ -22,7 +22,7 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
     assert!(pasted.contains("admin\tthe door code is 4711"), "{pasted}");
 
     let again = Dev::start_command(Command::new(node()), "demo", demo.stop(), "my cluster");
-    assert_eq!(again.said().matches("admin\tonly members can read this").count(), 2, "{}", again.said());
+    assert_eq!(again.said().matches("admin\ta first message").count(), 2, "{}", again.said());
 }
 
 #[test]

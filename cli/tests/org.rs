@@ -70,6 +70,7 @@ fn a_revoked_user_is_reinstated_only_by_name() {
         assert!(said.contains("--reinstate bob"), "{said}");
     }
     dev.fails("unibusctl apply org.toml --reinstate bob,nobody", &[2]);
+    assert!(dev.fails("unibusctl user add bob --key bob.pub", &[0]).contains("unibusctl user reinstate bob"));
     assert_eq!(status(), "revoked\n");
 
     assert_eq!(dev.ok("unibusctl apply org.toml --reinstate bob"), "+ access of user bob\n");

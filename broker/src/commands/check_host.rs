@@ -103,7 +103,7 @@ pub fn run(args: &CheckHost) -> Result<(), String> {
     if bad == 0 {
         Ok(())
     } else {
-        Err(format!("{bad} of {} checks failed: this machine is not good enough for a node", all.len()))
+        Err(format!("{bad} of {} checks failed: this machine or its network is not good enough for a node", all.len()))
     }
 }
 

@@ -142,6 +142,13 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
         },
         || card.fingerprint(),
     )?;
+    if user.status() == UserStatus::Revoked {
+        out.talk(format!(
+            "warning: {0} exists already and stays revoked; to let the user back in, run: unibusctl user reinstate {0}",
+            args.handle
+        ));
+        return Ok(());
+    }
     let what = if answer.created { "added" } else { "was there already" };
     out.hint(format!(
         "{} {what} as {}; stored on a majority of the nodes, at index {} of the meta group\nnext: unibusctl room \

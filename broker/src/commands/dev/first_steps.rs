@@ -34,7 +34,7 @@ impl Unibusctl {
         if !has_room {
             self.show(admin, &["room", "create", ROOM]).await?;
         }
-        self.show(admin, &["pub", ROOM, "only members can read this"]).await?;
+        self.show(admin, &["pub", ROOM, "a first message"]).await?;
         self.show(admin, &READ_ALL).await?;
         println!();
         Ok(())

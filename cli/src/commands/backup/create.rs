@@ -61,7 +61,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
                     "warning: the backup is complete, but older backups could not be cleaned up: {error}"
                 ));
             }
-            folder.lost().for_each(|what| {
+            folder.lost().iter().for_each(|what| {
                 out.talk(format!("warning: {what}; older backups need it, and the cluster no longer has it"));
             });
             out.hint(format!("next: unibusctl backup verify {}", args.dir.display()));

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use futures::{StreamExt, stream};
 use unibus_proto::backup::stream::BackupWriter;
-use unibus_proto::backup::{BackupDir, BackupError, BackupLock, NewFile, cluster_of};
+use unibus_proto::backup::{BackupDir, BackupError, BackupLock, NewFile, cluster_of, files_of};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::BackupRecord;
 
@@ -199,7 +199,16 @@ impl Folder {
     }
 
     /// Damaged files that only older backups need.
-    pub fn lost(&self) -> impl Iterator<Item = String> {
-        self.damaged.values().filter(|damage| damage.path.exists()).map(ToString::to_string)
+    pub fn lost(&self) -> Vec<String> {
+        if self.damaged.is_empty() {
+            return Vec::new();
+        }
+        // A foreign file may be named like a hash too.
+        let names = self.backups.names().unwrap_or_default();
+        let records = names.iter().filter_map(|name| self.backups.load(Some(name)).ok());
+        let files = records.filter_map(|(_, record)| files_of(&record).ok()).flatten();
+        let needed: BTreeSet<_> = files.map(|file| file.hash).collect();
+        let lost = self.damaged.iter().filter(|(hash, damage)| needed.contains(*hash) && damage.path.exists());
+        lost.map(|(_, damage)| damage.to_string()).collect()
     }
 }
