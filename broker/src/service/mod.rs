@@ -191,10 +191,8 @@ impl<E: Env> Service<E> {
         let shards = self.shards();
         shards.decline_leadership(Some("it is shutting down".into()));
         let leads = |group| shards.group(group).is_ok_and(|it| it.leader() == Some(shards.node()));
-        let transfers = shards.ids().filter(|&group| leads(group)).filter_map(|group| {
-            let to = shards.best_successor(group)?;
-            Some(async move { (group, shards.transfer(group, to).await) })
-        });
+        let transfers =
+            shards.ids().filter(|&group| leads(group)).map(|group| async move { (group, shards.give_up(group).await) });
         let moved = futures::future::join_all(transfers).await;
         // The regular spreading of leaderships may have moved a group first.
         moved.into_iter().filter(|(group, _)| leads(*group)).filter_map(|(_, moved)| moved.err()).collect()

@@ -15,6 +15,8 @@ use crate::failure::Failure;
 
 /// Retry delay suggested during an election, which takes about 300 ms.
 const NO_LEADER_HINT: Duration = Duration::from_millis(300);
+/// Time in which the followers of a new leader answer it: shorter than the election that a hand-over saves.
+const FIRST_ANSWERS: Duration = Duration::from_secs(1);
 /// Interval at which the leader is checked.
 const LOOK: Duration = Duration::from_millis(10);
 
@@ -32,6 +34,19 @@ impl<E: Env> Shards<E> {
             |why: String| Failure::new(ErrorCode::NoLeader, format!("transfer of group {group} to node {to}: {why}"));
         replica.transfer_leader(to).await.map_err(refused)?;
         self.moved(replica, to).await.map_err(refused)
+    }
+
+    /// Moves the leadership of `group` to the best successor, if there is one. A node that has only just become the
+    /// leader waits for its followers' first answers.
+    pub(crate) async fn give_up(&self, group: GroupId) -> Result<(), Failure> {
+        let deadline = now::<E>() + FIRST_ANSWERS + self.peers().allowance();
+        while let Some(to) = self.best_successor(group) {
+            match self.transfer(group, to).await {
+                Err(refused) if refused.code == ErrorCode::NoLeader && now::<E>() < deadline => sleep::<E>(LOOK).await,
+                moved => return moved,
+            }
+        }
+        Ok(())
     }
 
     /// Waits until `to` leads a group that this node led.
