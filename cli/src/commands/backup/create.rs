@@ -62,7 +62,10 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
                 ));
             }
             folder.lost().iter().for_each(|what| {
-                out.talk(format!("warning: {what}; older backups need it, and the cluster no longer has it"));
+                out.talk(format!(
+                    "warning: {what}; older backups need it and cannot be restored in full, \
+                     because the cluster no longer has this file. The new backup is not affected"
+                ));
             });
             out.hint(format!("next: unibusctl backup verify {}", args.dir.display()));
         }
