@@ -161,6 +161,7 @@ impl<P: Platform> Core<P> {
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
         let SignInResponse { token, topology } = answer?.into_inner();
+        let topology = Some(topology).filter(|it| !it.is_empty()).and_then(|it| GetTopologyResponse::decode(it).ok());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
         let text = format!("{SCHEME} {}", STANDARD.encode(token.encode_to_vec()));

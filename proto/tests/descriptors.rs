@@ -107,3 +107,17 @@ fn a_missing_comment_is_noticed() {
     file.source_code_info.as_mut().unwrap().location.iter_mut().for_each(|location| location.leading_comments = None);
     assert_eq!(uncommented(&file).len(), places);
 }
+
+/// A program may generate code for only the files that it needs, and a new import would leave that code incomplete.
+#[test]
+fn released_files_gain_no_imports() {
+    let released = FileDescriptorSet::decode(&include_bytes!("../released.binpb")[..]).unwrap().file;
+    let mut compared = 0;
+    for file in files().iter().filter(|file| file.package() == "unibus.v1") {
+        let Some(before) = released.iter().find(|before| before.name == file.name) else { continue };
+        let gained: Vec<_> = file.dependency.iter().filter(|import| !before.dependency.contains(import)).collect();
+        assert!(gained.is_empty(), "{} imports {gained:?}", file.name());
+        compared += 1;
+    }
+    assert!(compared >= 10, "only {compared} files are in the last release");
+}

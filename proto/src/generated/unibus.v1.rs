@@ -418,2602 +418,6 @@ impl RosterOp {
         }
     }
 }
-/// A message between the two holders of a token's secret.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Letter {
-    /// An encoded NodeApplication or NodeAdmission.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub payload: ::prost::bytes::Bytes,
-    /// HMAC-SHA-256 under the secret over "unibus/enroll/v1\0", "application" or "admission", 0, the token's id and the
-    /// payload.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub mac: ::prost::bytes::Bytes,
-}
-/// Leaves the host's letter and returns the answer, if there is one.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollRequest {
-    /// The token's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub token_id: ::prost::bytes::Bytes,
-    /// A NodeApplication, at most 16 KiB.
-    #[prost(message, optional, tag = "2")]
-    pub application: ::core::option::Option<Letter>,
-}
-/// The answer to the host.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollResponse {
-    /// A NodeAdmission; not set while there is no answer yet: ask again.
-    #[prost(message, optional, tag = "1")]
-    pub admission: ::core::option::Option<Letter>,
-}
-/// Serves a token for the next few seconds.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttendEnrollmentRequest {
-    /// The token's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub token_id: ::prost::bytes::Bytes,
-    /// The answer, once there is one: a NodeAdmission, at most 256 KiB.
-    #[prost(message, optional, tag = "2")]
-    pub admission: ::core::option::Option<Letter>,
-}
-/// The application of the host that uses the token.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttendEnrollmentResponse {
-    /// The host's letter, if it left one at the answering node.
-    #[prost(message, optional, tag = "1")]
-    pub application: ::core::option::Option<Letter>,
-}
-/// The description of a host that wants to become a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeApplication {
-    /// DNS name or IP address under which clients reach it, and peers unless `peer_host` is set.
-    #[prost(string, tag = "1")]
-    pub host: ::prost::alloc::string::String,
-    /// UDP port of the QUIC listener.
-    #[prost(uint32, tag = "2")]
-    pub peer_port: u32,
-    /// TCP port of the gRPC listener.
-    #[prost(uint32, tag = "3")]
-    pub client_port: u32,
-    /// TCP port of the admin listener, on loopback.
-    #[prost(uint32, tag = "4")]
-    pub admin_port: u32,
-    /// Its data directory.
-    #[prost(string, tag = "5")]
-    pub data_dir: ::prost::alloc::string::String,
-    /// Public half of the key that countersigns tokens (32 bytes, Ed25519).
-    #[prost(bytes = "bytes", tag = "6")]
-    pub sign_key: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the peer port's key, DER.
-    #[prost(bytes = "bytes", tag = "7")]
-    pub peer_request: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the client port's key, DER.
-    #[prost(bytes = "bytes", tag = "8")]
-    pub client_request: ::prost::bytes::Bytes,
-    /// DNS name or IP address under which peers reach it, if that is not `host`.
-    #[prost(string, tag = "9")]
-    pub peer_host: ::prost::alloc::string::String,
-}
-/// The data with which the host becomes a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeAdmission {
-    /// The reason why the host is refused; id, name and files are not set then.
-    #[prost(string, tag = "1")]
-    pub refusal: ::prost::alloc::string::String,
-    /// Its id.
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Configuration and certificates, for the folder where its keys are.
-    #[prost(message, repeated, tag = "4")]
-    pub files: ::prost::alloc::vec::Vec<FolderFile>,
-    /// SHA-256 of the encoded NodeApplication that this answers (32 bytes): a token is valid for one host.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub application_hash: ::prost::bytes::Bytes,
-}
-/// A file of a node's folder; none of them holds a secret.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FolderFile {
-    /// Its name, without a path.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its content.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub content: ::prost::bytes::Bytes,
-}
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod enrollment_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
-    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
-    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
-    /// node; a node keeps letters in memory for a few seconds.
-    #[derive(Debug, Clone)]
-    pub struct EnrollmentServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> EnrollmentServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> EnrollmentServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            EnrollmentServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
-        pub async fn enroll(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.EnrollmentService/Enroll",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.EnrollmentService", "Enroll"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// The side of the token's maker. Admins only.
-        pub async fn attend_enrollment(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AttendEnrollmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AttendEnrollmentResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.EnrollmentService/AttendEnrollment",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.EnrollmentService", "AttendEnrollment"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod enrollment_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServiceServer.
-    #[async_trait]
-    pub trait EnrollmentService: std::marker::Send + std::marker::Sync + 'static {
-        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
-        async fn enroll(
-            &self,
-            request: tonic::Request<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
-        /// The side of the token's maker. Admins only.
-        async fn attend_enrollment(
-            &self,
-            request: tonic::Request<super::AttendEnrollmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AttendEnrollmentResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
-    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
-    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
-    /// node; a node keeps letters in memory for a few seconds.
-    #[derive(Debug)]
-    pub struct EnrollmentServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> EnrollmentServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
-    where
-        T: EnrollmentService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/unibus.v1.EnrollmentService/Enroll" => {
-                    #[allow(non_camel_case_types)]
-                    struct EnrollSvc<T: EnrollmentService>(pub Arc<T>);
-                    impl<
-                        T: EnrollmentService,
-                    > tonic::server::UnaryService<super::EnrollRequest>
-                    for EnrollSvc<T> {
-                        type Response = super::EnrollResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EnrollRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as EnrollmentService>::enroll(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EnrollSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.EnrollmentService/AttendEnrollment" => {
-                    #[allow(non_camel_case_types)]
-                    struct AttendEnrollmentSvc<T: EnrollmentService>(pub Arc<T>);
-                    impl<
-                        T: EnrollmentService,
-                    > tonic::server::UnaryService<super::AttendEnrollmentRequest>
-                    for AttendEnrollmentSvc<T> {
-                        type Response = super::AttendEnrollmentResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AttendEnrollmentRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as EnrollmentService>::attend_enrollment(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AttendEnrollmentSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for EnrollmentServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "unibus.v1.EnrollmentService";
-    impl<T> tonic::server::NamedService for EnrollmentServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// An action that an admin requested, whether it was done or refused. Never holds content or secrets.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AuditEntry {
-    /// Its sequence, from 1 on.
-    #[prost(uint64, tag = "1")]
-    pub sequence: u64,
-    /// Log time, milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// The user: a handle, or "local" for a node's local socket.
-    #[prost(string, tag = "3")]
-    pub actor: ::prost::alloc::string::String,
-    /// The action, e.g. "user.change".
-    #[prost(string, tag = "4")]
-    pub verb: ::prost::alloc::string::String,
-    /// The target of the action, and its parameters.
-    #[prost(string, tag = "5")]
-    pub object: ::prost::alloc::string::String,
-    /// "OK", or the code of the refusal.
-    #[prost(string, tag = "6")]
-    pub result: ::prost::alloc::string::String,
-    /// The node and device through which the request came.
-    #[prost(string, tag = "7")]
-    pub origin: ::prost::alloc::string::String,
-    /// The request's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "8")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// SHA-256 of the encoded entry before this one (32 bytes); empty in the first.
-    #[prost(bytes = "bytes", tag = "9")]
-    pub previous_hash: ::prost::bytes::Bytes,
-}
-/// Requests entries of the audit log.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadAuditRequest {
-    /// Sequence of the first entry; 0 = the oldest that is kept.
-    #[prost(uint64, tag = "1")]
-    pub from_sequence: u64,
-    /// Largest number of entries; 0 = 100, no more than 1,000.
-    #[prost(uint32, tag = "2")]
-    pub page_size: u32,
-}
-/// A page of the audit log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadAuditResponse {
-    /// In ascending order.
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<AuditEntry>,
-    /// The newest sequence; 0 if there are no entries.
-    #[prost(uint64, tag = "2")]
-    pub head_sequence: u64,
-    /// SHA-256 of the encoded newest entry (32 bytes).
-    #[prost(bytes = "bytes", tag = "3")]
-    pub head_hash: ::prost::bytes::Bytes,
-}
-/// Requests the topology.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetTopologyRequest {}
-/// A node and its address for clients.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeEndpoint {
-    /// The node's id.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name in the plan, e.g. "n1".
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// host:port of its gRPC listener.
-    #[prost(string, tag = "3")]
-    pub client_address: ::prost::alloc::string::String,
-}
-/// The leader of a group.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GroupLeader {
-    /// 0 = meta, 1.. = shards.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// The leader; 0 if unknown.
-    #[prost(uint64, tag = "2")]
-    pub leader: u64,
-}
-/// The topology.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetTopologyResponse {
-    /// The cluster's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    /// All nodes, by id.
-    #[prost(message, repeated, tag = "2")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeEndpoint>,
-    /// All groups, by id.
-    #[prost(message, repeated, tag = "3")]
-    pub leaders: ::prost::alloc::vec::Vec<GroupLeader>,
-    /// The node that answered.
-    #[prost(uint64, tag = "4")]
-    pub node_id: u64,
-}
-/// Requests the status.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetStatusRequest {}
-/// A node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeStatus {
-    /// The node's id.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// host:port of its gRPC listener.
-    #[prost(string, tag = "3")]
-    pub client_address: ::prost::alloc::string::String,
-    /// host:port of its QUIC listener.
-    #[prost(string, tag = "4")]
-    pub peer_address: ::prost::alloc::string::String,
-    /// True if the answering node heard from it just now.
-    #[prost(bool, tag = "5")]
-    pub reachable: bool,
-    /// Round trip of the last exchange with it, in microseconds.
-    #[prost(uint64, tag = "6")]
-    pub round_trip_us: u64,
-    /// Version of its program.
-    #[prost(string, tag = "7")]
-    pub version: ::prost::alloc::string::String,
-    /// Milliseconds since its process started.
-    #[prost(uint64, tag = "8")]
-    pub uptime_ms: u64,
-    /// Its wall clock minus that of the answering node, in milliseconds.
-    #[prost(int64, tag = "9")]
-    pub clock_offset_ms: i64,
-    /// Bytes of its data directory.
-    #[prost(uint64, tag = "10")]
-    pub disk_used_bytes: u64,
-    /// Bytes that can still be written there.
-    #[prost(uint64, tag = "11")]
-    pub disk_free_bytes: u64,
-    /// Its groups, by id.
-    #[prost(message, repeated, tag = "12")]
-    pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
-    /// Reasons why it is not ready; empty if it is.
-    #[prost(string, repeated, tag = "13")]
-    pub not_ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Open subscriptions.
-    #[prost(uint64, tag = "14")]
-    pub subscriptions: u64,
-    /// Duration of its last fsync of the log, in microseconds.
-    #[prost(uint64, tag = "15")]
-    pub last_fsync_us: u64,
-    /// The reason why it accepts no new messages as a leader: its disk is nearly full. Empty if it does accept them.
-    #[prost(string, tag = "16")]
-    pub disk_full: ::prost::alloc::string::String,
-    /// True if its disk has no space for the entries of other leaders either.
-    #[prost(bool, tag = "17")]
-    pub refuses_entries: bool,
-    /// The certificates of its ports.
-    #[prost(message, repeated, tag = "18")]
-    pub certificates: ::prost::alloc::vec::Vec<NodeCertificate>,
-    /// The newest level of commands that its program supports; 0 = the first.
-    #[prost(uint32, tag = "19")]
-    pub feature_level: u32,
-    /// Messages that it has stored for its clients since its start. Earlier versions do not set it.
-    #[prost(uint64, optional, tag = "20")]
-    pub published: ::core::option::Option<u64>,
-    /// Timeline entries that it has handed to its clients since its start. Earlier versions do not set it.
-    #[prost(uint64, optional, tag = "21")]
-    pub delivered: ::core::option::Option<u64>,
-    /// The users who are connected to it, by handle. Only of the node that answers, and only for admins.
-    #[prost(message, repeated, tag = "22")]
-    pub users: ::prost::alloc::vec::Vec<ConnectedUser>,
-    /// Its links to the other nodes, by id. Earlier versions report none.
-    #[prost(message, repeated, tag = "23")]
-    pub links: ::prost::alloc::vec::Vec<LinkStatus>,
-    /// Its place in the network; leaderships go to the best placed nodes.
-    #[prost(enumeration = "Placement", tag = "24")]
-    pub placement: i32,
-    /// On the leader of meta: the conditions that current changes of membership wait for.
-    #[prost(string, repeated, tag = "40")]
-    pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// A node's measurements of its link to another node.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkStatus {
-    /// The other node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Seconds since the other node was heard; 0 while it is reachable.
-    #[prost(uint64, tag = "2")]
-    pub silent_seconds: u64,
-    /// Round trip without load, in microseconds; 0 if it was never measured.
-    #[prost(uint64, tag = "3")]
-    pub round_trip_us: u64,
-    /// Packets per thousand to the other node that were lost recently.
-    #[prost(uint32, tag = "4")]
-    pub loss_per_thousand: u32,
-}
-/// A user who is connected to a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConnectedUser {
-    /// The user's handle.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// Open connections.
-    #[prost(uint32, tag = "2")]
-    pub connections: u32,
-    /// Open subscriptions.
-    #[prost(uint32, tag = "3")]
-    pub subscriptions: u32,
-}
-/// A certificate that a node uses.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeCertificate {
-    /// "peer" or "client".
-    #[prost(string, tag = "1")]
-    pub port: ::prost::alloc::string::String,
-    /// End of its validity, milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "2")]
-    pub expires_ms: u64,
-    /// SHA-256 of the certificate (32 bytes).
-    #[prost(bytes = "bytes", tag = "3")]
-    pub fingerprint: ::prost::bytes::Bytes,
-}
-/// A replica of a group on a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReplicaStatus {
-    /// 0 = meta, 1.. = shards.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// "leader", "follower", "candidate" or "learner". A leader that a majority no longer answers is a candidate.
-    #[prost(string, tag = "2")]
-    pub role: ::prost::alloc::string::String,
-    /// Raft term.
-    #[prost(uint64, tag = "3")]
-    pub term: u64,
-    /// The leader; 0 if none is known that is heard and has a majority.
-    #[prost(uint64, tag = "4")]
-    pub leader: u64,
-    /// Index of the last entry in its log.
-    #[prost(uint64, tag = "5")]
-    pub last_index: u64,
-    /// Index up to which it knows entries to be committed.
-    #[prost(uint64, tag = "6")]
-    pub committed_index: u64,
-    /// Index up to which it has applied.
-    #[prost(uint64, tag = "7")]
-    pub applied_index: u64,
-    /// State hash at `state_hash_index`, in hex: equal on all replicas at the same index.
-    #[prost(string, tag = "8")]
-    pub state_hash: ::prost::alloc::string::String,
-    /// The applied index to which the hash belongs (a multiple of 256, or 0).
-    #[prost(uint64, tag = "9")]
-    pub state_hash_index: u64,
-    /// Index up to which its log was purged.
-    #[prost(uint64, tag = "10")]
-    pub purged_index: u64,
-    /// Number of rooms of the group.
-    #[prost(uint64, tag = "11")]
-    pub rooms: u64,
-    /// Index of its last snapshot; 0 if there is none.
-    #[prost(uint64, tag = "12")]
-    pub snapshot_index: u64,
-    /// Milliseconds by which the group's log time is ahead of what most clocks allow; 0 if it is not.
-    #[prost(uint64, tag = "13")]
-    pub log_time_ahead_ms: u64,
-    /// Milliseconds since the replica was last known to be up to date; 0 while it is.
-    #[prost(uint64, tag = "14")]
-    pub stale_ms: u64,
-    /// On the leader: the other members of the group, with their progress and last answers.
-    #[prost(message, repeated, tag = "15")]
-    pub followers: ::prost::alloc::vec::Vec<FollowerStatus>,
-    /// Bytes of its log since the last request for a snapshot.
-    #[prost(uint64, tag = "20")]
-    pub log_bytes: u64,
-}
-/// A member of a group, as the group's leader sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FollowerStatus {
-    /// The node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Index up to which its log is known to agree with the leader's.
-    #[prost(uint64, tag = "2")]
-    pub matched_index: u64,
-    /// Milliseconds since its last answer to the leader, which sends something several times a second. Rounded
-    /// down to half a second.
-    #[prost(uint64, tag = "3")]
-    pub silent_ms: u64,
-}
-/// The status.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetStatusResponse {
-    /// The cluster's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    /// All nodes, by id.
-    #[prost(message, repeated, tag = "2")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeStatus>,
-    /// The node that answered.
-    #[prost(uint64, tag = "3")]
-    pub node_id: u64,
-    /// Problems of the cluster, worst first; empty if there are none.
-    #[prost(string, repeated, tag = "4")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Moves a leadership.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransferLeaderRequest {
-    /// The group.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// The node that becomes the leader; it must be a voter that is caught up.
-    #[prost(uint64, tag = "2")]
-    pub to: u64,
-}
-/// The result of the transfer.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransferLeaderResponse {
-    /// The new leader, confirmed by a majority.
-    #[prost(uint64, tag = "1")]
-    pub leader: u64,
-    /// Microseconds until the confirmation.
-    #[prost(uint64, tag = "2")]
-    pub took_us: u64,
-}
-/// Builds snapshots.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotRequest {}
-/// The new snapshots.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SnapshotResponse {
-    /// Index of each group's newest snapshot.
-    #[prost(message, repeated, tag = "1")]
-    pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
-}
-/// Requests the groups.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListGroupsRequest {}
-/// The groups.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListGroupsResponse {
-    /// By id.
-    #[prost(message, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<GroupInfo>,
-    /// The node that answered.
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-}
-/// A group, as the answering node sees it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GroupInfo {
-    /// 0 = meta, 1.. = shards.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// The leader; 0 if none is known.
-    #[prost(uint64, tag = "2")]
-    pub leader: u64,
-    /// The node that leads the group when all nodes are healthy; 0 while the nodes are not registered yet.
-    #[prost(uint64, tag = "3")]
-    pub preferred: u64,
-    /// Raft term.
-    #[prost(uint64, tag = "4")]
-    pub term: u64,
-    /// Its voters, by node id.
-    #[prost(message, repeated, tag = "5")]
-    pub members: ::prost::alloc::vec::Vec<GroupMember>,
-}
-/// A voter of a group.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GroupMember {
-    /// The node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// True if the answering node heard from it within the last two seconds; the fields below are its last report.
-    #[prost(bool, tag = "3")]
-    pub reachable: bool,
-    /// "leader", "follower", "candidate" or "learner".
-    #[prost(string, tag = "4")]
-    pub role: ::prost::alloc::string::String,
-    /// Index up to which it has applied.
-    #[prost(uint64, tag = "5")]
-    pub applied_index: u64,
-    /// Committed entries that it has not applied.
-    #[prost(uint64, tag = "6")]
-    pub lag: u64,
-    /// Bytes of its log since the last request for a snapshot.
-    #[prost(uint64, tag = "7")]
-    pub log_bytes: u64,
-    /// Index of its last snapshot; 0 if there is none.
-    #[prost(uint64, tag = "8")]
-    pub snapshot_index: u64,
-}
-/// Requests a comparison of all replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyRequest {}
-/// The comparison.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VerifyResponse {
-    /// By group.
-    #[prost(message, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<GroupVerification>,
-}
-/// The replicas of a group at one index.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GroupVerification {
-    /// 0 = meta, 1.. = shards.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// The index; 0 if the nodes could not agree on one.
-    #[prost(uint64, tag = "2")]
-    pub index: u64,
-    /// Differences, each with node, group, index or segment; empty if all compared replicas are equal.
-    #[prost(string, repeated, tag = "3")]
-    pub differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Reasons why some or all replicas could not be compared; empty if all were.
-    #[prost(string, repeated, tag = "4")]
-    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Its voters, by node id.
-    #[prost(message, repeated, tag = "5")]
-    pub replicas: ::prost::alloc::vec::Vec<ReplicaContent>,
-}
-/// The content of a replica at an index.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReplicaContent {
-    /// The node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The reason why it has no hash at the index, or could not be asked; empty if it has one.
-    #[prost(string, tag = "3")]
-    pub missing: ::prost::alloc::string::String,
-    /// Its state hash at the index (32 bytes).
-    #[prost(bytes = "bytes", tag = "4")]
-    pub state_hash: ::prost::bytes::Bytes,
-    /// Its sealed segments, by id.
-    #[prost(message, repeated, tag = "5")]
-    pub segments: ::prost::alloc::vec::Vec<SealedSegment>,
-}
-/// A sealed file of a shard's timeline.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SealedSegment {
-    /// Its id in the shard.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Size in bytes.
-    #[prost(uint64, tag = "2")]
-    pub length: u64,
-    /// Hash of the whole file (32 bytes).
-    #[prost(bytes = "bytes", tag = "3")]
-    pub hash: ::prost::bytes::Bytes,
-}
-/// Requests the configuration.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetConfigRequest {}
-/// The configuration.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetConfigResponse {
-    /// The node that answered.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Every key, in the order of the manual.
-    #[prost(message, repeated, tag = "3")]
-    pub values: ::prost::alloc::vec::Vec<ConfigValue>,
-}
-/// A key of a node's configuration.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigValue {
-    /// The key, e.g. "listen.client".
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Its value; for keys and certificates the path of the file. Empty if it is not set and has no default.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// "default", "file", "env" or "flag".
-    #[prost(string, tag = "3")]
-    pub origin: ::prost::alloc::string::String,
-}
-/// A registered node, and the progress towards its wanted state.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeInfo {
-    /// The node's id.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// host:port of its gRPC listener.
-    #[prost(string, tag = "3")]
-    pub client_address: ::prost::alloc::string::String,
-    /// host:port of its QUIC listener.
-    #[prost(string, tag = "4")]
-    pub peer_address: ::prost::alloc::string::String,
-    /// The uuid of its data directory (16 bytes).
-    #[prost(bytes = "bytes", tag = "5")]
-    pub directory_id: ::prost::bytes::Bytes,
-    /// Its wanted state.
-    #[prost(enumeration = "NodeState", tag = "6")]
-    pub state: i32,
-    /// The node that it replaces; 0 = none.
-    #[prost(uint64, tag = "7")]
-    pub replaces: u64,
-    /// The node that replaces it; 0 = none.
-    #[prost(uint64, tag = "8")]
-    pub replaced_by: u64,
-    /// Groups in which it has its wanted state already.
-    #[prost(uint32, tag = "9")]
-    pub groups_moved: u32,
-    /// Number of all groups.
-    #[prost(uint32, tag = "10")]
-    pub groups: u32,
-    /// Number of groups that it leads.
-    #[prost(uint32, tag = "11")]
-    pub leads: u32,
-    /// True if the answering node heard from it within the last two seconds.
-    #[prost(bool, tag = "12")]
-    pub reachable: bool,
-    /// Time of the last change of its wanted state, milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "13")]
-    pub changed_ms: u64,
-}
-/// Requests the nodes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListNodesRequest {}
-/// The nodes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListNodesResponse {
-    /// By id; those that ask to join are last.
-    #[prost(message, repeated, tag = "1")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeInfo>,
-    /// The conditions that current changes wait for.
-    #[prost(string, repeated, tag = "2")]
-    pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Admits a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddNodeRequest {
-    /// 16 bytes; a repeated id gets the same answer.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// Name or id of a node that asks to join.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-}
-/// The recorded change; the groups follow.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddNodeResponse {
-    /// The node after the change.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<NodeInfo>,
-}
-/// Drains a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrainNodeRequest {
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// Name or id.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-}
-/// The recorded change; the leaderships follow.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrainNodeResponse {
-    /// The node after the change.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<NodeInfo>,
-}
-/// Lets a drained node lead again.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UndrainNodeRequest {
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// Name or id.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-}
-/// The recorded change.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UndrainNodeResponse {
-    /// The node after the change.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<NodeInfo>,
-}
-/// Removes a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveNodeRequest {
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// Name or id.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-}
-/// The recorded change; the groups follow.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveNodeResponse {
-    /// The node after the change.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<NodeInfo>,
-}
-/// Replaces a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplaceNodeRequest {
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// Name or id of the node that leaves.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-    /// Name or id of a node that asks to join.
-    #[prost(string, tag = "3")]
-    pub with: ::prost::alloc::string::String,
-}
-/// The recorded change; the groups follow.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplaceNodeResponse {
-    /// The new node after the change.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<NodeInfo>,
-}
-/// Requests certificate requests, or installs certificates.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RenewCertificatesRequest {
-    /// Certificates and trusted authorities, named as by `unibus-node plan`; used within seconds, all or none. Empty:
-    /// nothing is changed.
-    #[prost(message, repeated, tag = "1")]
-    pub files: ::prost::alloc::vec::Vec<FolderFile>,
-}
-/// The certificate requests to sign.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewCertificatesResponse {
-    /// The answering node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// PKCS #10 request of the peer port's key, DER.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub peer_request: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the client port's key, DER.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub client_request: ::prost::bytes::Bytes,
-}
-/// A node's place in the network, from the best to the worst for a leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Placement {
-    /// Not reported, as by earlier versions.
-    Unspecified = 0,
-    /// No other node is clearly better placed.
-    Near = 1,
-    /// Another node is much nearer to a majority.
-    Far = 2,
-    /// Another node reaches more nodes.
-    PartlyCutOff = 3,
-}
-impl Placement {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "PLACEMENT_UNSPECIFIED",
-            Self::Near => "PLACEMENT_NEAR",
-            Self::Far => "PLACEMENT_FAR",
-            Self::PartlyCutOff => "PLACEMENT_PARTLY_CUT_OFF",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "PLACEMENT_UNSPECIFIED" => Some(Self::Unspecified),
-            "PLACEMENT_NEAR" => Some(Self::Near),
-            "PLACEMENT_FAR" => Some(Self::Far),
-            "PLACEMENT_PARTLY_CUT_OFF" => Some(Self::PartlyCutOff),
-            _ => None,
-        }
-    }
-}
-/// The wanted state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum NodeState {
-    /// Not set.
-    Unspecified = 0,
-    /// Votes in every group.
-    Voter = 1,
-    /// Votes, but leads no group.
-    Draining = 2,
-    /// Leaves every group.
-    Removing = 3,
-    /// Has left. Its id is never used again.
-    Removed = 4,
-    /// Is no member, and asks to join.
-    Waiting = 5,
-}
-impl NodeState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "NODE_STATE_UNSPECIFIED",
-            Self::Voter => "NODE_STATE_VOTER",
-            Self::Draining => "NODE_STATE_DRAINING",
-            Self::Removing => "NODE_STATE_REMOVING",
-            Self::Removed => "NODE_STATE_REMOVED",
-            Self::Waiting => "NODE_STATE_WAITING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "NODE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "NODE_STATE_VOTER" => Some(Self::Voter),
-            "NODE_STATE_DRAINING" => Some(Self::Draining),
-            "NODE_STATE_REMOVING" => Some(Self::Removing),
-            "NODE_STATE_REMOVED" => Some(Self::Removed),
-            "NODE_STATE_WAITING" => Some(Self::Waiting),
-            _ => None,
-        }
-    }
-}
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod cluster_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The cluster: its nodes and Raft groups.
-    #[derive(Debug, Clone)]
-    pub struct ClusterServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ClusterServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ClusterServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ClusterServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the addresses of the nodes and the leaders of the groups. Any signed-in user may ask; SDKs do.
-        pub async fn get_topology(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetTopologyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetTopologyResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/GetTopology",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetTopology"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the state of the nodes and groups. The answering node asks the others first; one that is silent for about
-        /// a second counts as not reachable.
-        pub async fn get_status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetStatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetStatusResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/GetStatus",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetStatus"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Moves the leadership of a group. Admins only.
-        pub async fn transfer_leader(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TransferLeaderResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/TransferLeader",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "TransferLeader"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Builds a snapshot of each group on this node. Admins only.
-        pub async fn snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SnapshotResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/Snapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "Snapshot"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the leader and the preferred leader of each group, and the progress of its members.
-        pub async fn list_groups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListGroupsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListGroupsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/ListGroups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ListGroups"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Compares the replicas of every group at one index. Admins only.
-        pub async fn verify(
-            &mut self,
-            request: impl tonic::IntoRequest<super::VerifyRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/Verify",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "Verify"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the configuration of the answering node, without secrets. Admins only.
-        pub async fn get_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetConfigRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetConfigResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/GetConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetConfig"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the nodes with their wanted state and progress, those that ask to join, and those that were removed.
-        /// Admins only.
-        pub async fn list_nodes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListNodesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListNodesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/ListNodes",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ListNodes"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Admits a node that asks to join. Admins only.
-        pub async fn add_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddNodeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/AddNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "AddNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Moves all leaderships away from a node, so that it can be stopped. Admins only.
-        pub async fn drain_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DrainNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DrainNodeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/DrainNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "DrainNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lets a drained node lead again. Admins only.
-        pub async fn undrain_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::UndrainNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UndrainNodeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/UndrainNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "UndrainNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Removes a node from the cluster for good. Admins only.
-        pub async fn remove_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveNodeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/RemoveNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "RemoveNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Replaces a node by one that asks to join. Admins only.
-        pub async fn replace_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReplaceNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceNodeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/ReplaceNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ReplaceNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-        /// certificates. Admins only.
-        pub async fn renew_certificates(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenewCertificatesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewCertificatesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/RenewCertificates",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.ClusterService", "RenewCertificates"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
-        pub async fn read_audit(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadAuditRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadAuditResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/ReadAudit",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ReadAudit"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod cluster_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
-    #[async_trait]
-    pub trait ClusterService: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the addresses of the nodes and the leaders of the groups. Any signed-in user may ask; SDKs do.
-        async fn get_topology(
-            &self,
-            request: tonic::Request<super::GetTopologyRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetTopologyResponse>,
-            tonic::Status,
-        >;
-        /// Returns the state of the nodes and groups. The answering node asks the others first; one that is silent for about
-        /// a second counts as not reachable.
-        async fn get_status(
-            &self,
-            request: tonic::Request<super::GetStatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetStatusResponse>,
-            tonic::Status,
-        >;
-        /// Moves the leadership of a group. Admins only.
-        async fn transfer_leader(
-            &self,
-            request: tonic::Request<super::TransferLeaderRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TransferLeaderResponse>,
-            tonic::Status,
-        >;
-        /// Builds a snapshot of each group on this node. Admins only.
-        async fn snapshot(
-            &self,
-            request: tonic::Request<super::SnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SnapshotResponse>,
-            tonic::Status,
-        >;
-        /// Returns the leader and the preferred leader of each group, and the progress of its members.
-        async fn list_groups(
-            &self,
-            request: tonic::Request<super::ListGroupsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListGroupsResponse>,
-            tonic::Status,
-        >;
-        /// Compares the replicas of every group at one index. Admins only.
-        async fn verify(
-            &self,
-            request: tonic::Request<super::VerifyRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyResponse>, tonic::Status>;
-        /// Returns the configuration of the answering node, without secrets. Admins only.
-        async fn get_config(
-            &self,
-            request: tonic::Request<super::GetConfigRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetConfigResponse>,
-            tonic::Status,
-        >;
-        /// Returns the nodes with their wanted state and progress, those that ask to join, and those that were removed.
-        /// Admins only.
-        async fn list_nodes(
-            &self,
-            request: tonic::Request<super::ListNodesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListNodesResponse>,
-            tonic::Status,
-        >;
-        /// Admits a node that asks to join. Admins only.
-        async fn add_node(
-            &self,
-            request: tonic::Request<super::AddNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddNodeResponse>, tonic::Status>;
-        /// Moves all leaderships away from a node, so that it can be stopped. Admins only.
-        async fn drain_node(
-            &self,
-            request: tonic::Request<super::DrainNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DrainNodeResponse>,
-            tonic::Status,
-        >;
-        /// Lets a drained node lead again. Admins only.
-        async fn undrain_node(
-            &self,
-            request: tonic::Request<super::UndrainNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UndrainNodeResponse>,
-            tonic::Status,
-        >;
-        /// Removes a node from the cluster for good. Admins only.
-        async fn remove_node(
-            &self,
-            request: tonic::Request<super::RemoveNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveNodeResponse>,
-            tonic::Status,
-        >;
-        /// Replaces a node by one that asks to join. Admins only.
-        async fn replace_node(
-            &self,
-            request: tonic::Request<super::ReplaceNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceNodeResponse>,
-            tonic::Status,
-        >;
-        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-        /// certificates. Admins only.
-        async fn renew_certificates(
-            &self,
-            request: tonic::Request<super::RenewCertificatesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewCertificatesResponse>,
-            tonic::Status,
-        >;
-        /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
-        async fn read_audit(
-            &self,
-            request: tonic::Request<super::ReadAuditRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadAuditResponse>,
-            tonic::Status,
-        >;
-    }
-    /// The cluster: its nodes and Raft groups.
-    #[derive(Debug)]
-    pub struct ClusterServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ClusterServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ClusterServiceServer<T>
-    where
-        T: ClusterService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/unibus.v1.ClusterService/GetTopology" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetTopologySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GetTopologyRequest>
-                    for GetTopologySvc<T> {
-                        type Response = super::GetTopologyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetTopologyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::get_topology(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetTopologySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/GetStatus" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetStatusSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GetStatusRequest>
-                    for GetStatusSvc<T> {
-                        type Response = super::GetStatusResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetStatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::get_status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetStatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/TransferLeader" => {
-                    #[allow(non_camel_case_types)]
-                    struct TransferLeaderSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::TransferLeaderRequest>
-                    for TransferLeaderSvc<T> {
-                        type Response = super::TransferLeaderResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TransferLeaderRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::transfer_leader(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TransferLeaderSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/Snapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct SnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SnapshotRequest>
-                    for SnapshotSvc<T> {
-                        type Response = super::SnapshotResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/ListGroups" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListGroupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListGroupsRequest>
-                    for ListGroupsSvc<T> {
-                        type Response = super::ListGroupsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListGroupsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_groups(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListGroupsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/Verify" => {
-                    #[allow(non_camel_case_types)]
-                    struct VerifySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::VerifyRequest>
-                    for VerifySvc<T> {
-                        type Response = super::VerifyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::VerifyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::verify(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = VerifySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/GetConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetConfigSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GetConfigRequest>
-                    for GetConfigSvc<T> {
-                        type Response = super::GetConfigResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::get_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetConfigSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/ListNodes" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListNodesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListNodesRequest>
-                    for ListNodesSvc<T> {
-                        type Response = super::ListNodesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListNodesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_nodes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListNodesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/AddNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddNodeRequest>
-                    for AddNodeSvc<T> {
-                        type Response = super::AddNodeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/DrainNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct DrainNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DrainNodeRequest>
-                    for DrainNodeSvc<T> {
-                        type Response = super::DrainNodeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DrainNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::drain_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DrainNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/UndrainNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct UndrainNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::UndrainNodeRequest>
-                    for UndrainNodeSvc<T> {
-                        type Response = super::UndrainNodeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UndrainNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::undrain_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UndrainNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/RemoveNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RemoveNodeRequest>
-                    for RemoveNodeSvc<T> {
-                        type Response = super::RemoveNodeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/ReplaceNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReplaceNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ReplaceNodeRequest>
-                    for ReplaceNodeSvc<T> {
-                        type Response = super::ReplaceNodeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReplaceNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::replace_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReplaceNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/RenewCertificates" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenewCertificatesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RenewCertificatesRequest>
-                    for RenewCertificatesSvc<T> {
-                        type Response = super::RenewCertificatesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenewCertificatesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::renew_certificates(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenewCertificatesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/ReadAudit" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadAuditSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ReadAuditRequest>
-                    for ReadAuditSvc<T> {
-                        type Response = super::ReadAuditResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadAuditRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::read_audit(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadAuditSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for ClusterServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "unibus.v1.ClusterService";
-    impl<T> tonic::server::NamedService for ClusterServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
 /// Asks for a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChallengeRequest {}
@@ -3085,9 +489,10 @@ pub struct SignInResponse {
     /// The claims with the node's countersignature added.
     #[prost(message, optional, tag = "1")]
     pub token: ::core::option::Option<Token>,
-    /// The answer of GetTopology, which saves that call. Older nodes do not set it.
-    #[prost(message, optional, tag = "2")]
-    pub topology: ::core::option::Option<GetTopologyResponse>,
+    /// An encoded GetTopologyResponse, which saves the call GetTopology. Older nodes do not set it. It is encoded so that
+    /// clients need not generate code for cluster.proto.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub topology: ::prost::bytes::Bytes,
 }
 /// Asks for the caller's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10192,6 +7597,2602 @@ pub mod key_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.KeyService";
     impl<T> tonic::server::NamedService for KeyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A message between the two holders of a token's secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Letter {
+    /// An encoded NodeApplication or NodeAdmission.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub payload: ::prost::bytes::Bytes,
+    /// HMAC-SHA-256 under the secret over "unibus/enroll/v1\0", "application" or "admission", 0, the token's id and the
+    /// payload.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub mac: ::prost::bytes::Bytes,
+}
+/// Leaves the host's letter and returns the answer, if there is one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnrollRequest {
+    /// The token's id (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token_id: ::prost::bytes::Bytes,
+    /// A NodeApplication, at most 16 KiB.
+    #[prost(message, optional, tag = "2")]
+    pub application: ::core::option::Option<Letter>,
+}
+/// The answer to the host.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnrollResponse {
+    /// A NodeAdmission; not set while there is no answer yet: ask again.
+    #[prost(message, optional, tag = "1")]
+    pub admission: ::core::option::Option<Letter>,
+}
+/// Serves a token for the next few seconds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttendEnrollmentRequest {
+    /// The token's id (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token_id: ::prost::bytes::Bytes,
+    /// The answer, once there is one: a NodeAdmission, at most 256 KiB.
+    #[prost(message, optional, tag = "2")]
+    pub admission: ::core::option::Option<Letter>,
+}
+/// The application of the host that uses the token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttendEnrollmentResponse {
+    /// The host's letter, if it left one at the answering node.
+    #[prost(message, optional, tag = "1")]
+    pub application: ::core::option::Option<Letter>,
+}
+/// The description of a host that wants to become a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeApplication {
+    /// DNS name or IP address under which clients reach it, and peers unless `peer_host` is set.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// UDP port of the QUIC listener.
+    #[prost(uint32, tag = "2")]
+    pub peer_port: u32,
+    /// TCP port of the gRPC listener.
+    #[prost(uint32, tag = "3")]
+    pub client_port: u32,
+    /// TCP port of the admin listener, on loopback.
+    #[prost(uint32, tag = "4")]
+    pub admin_port: u32,
+    /// Its data directory.
+    #[prost(string, tag = "5")]
+    pub data_dir: ::prost::alloc::string::String,
+    /// Public half of the key that countersigns tokens (32 bytes, Ed25519).
+    #[prost(bytes = "bytes", tag = "6")]
+    pub sign_key: ::prost::bytes::Bytes,
+    /// PKCS #10 request of the peer port's key, DER.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub peer_request: ::prost::bytes::Bytes,
+    /// PKCS #10 request of the client port's key, DER.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub client_request: ::prost::bytes::Bytes,
+    /// DNS name or IP address under which peers reach it, if that is not `host`.
+    #[prost(string, tag = "9")]
+    pub peer_host: ::prost::alloc::string::String,
+}
+/// The data with which the host becomes a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeAdmission {
+    /// The reason why the host is refused; id, name and files are not set then.
+    #[prost(string, tag = "1")]
+    pub refusal: ::prost::alloc::string::String,
+    /// Its id.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Configuration and certificates, for the folder where its keys are.
+    #[prost(message, repeated, tag = "4")]
+    pub files: ::prost::alloc::vec::Vec<FolderFile>,
+    /// SHA-256 of the encoded NodeApplication that this answers (32 bytes): a token is valid for one host.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub application_hash: ::prost::bytes::Bytes,
+}
+/// A file of a node's folder; none of them holds a secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FolderFile {
+    /// Its name, without a path.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its content.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub content: ::prost::bytes::Bytes,
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod enrollment_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
+    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
+    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
+    /// node; a node keeps letters in memory for a few seconds.
+    #[derive(Debug, Clone)]
+    pub struct EnrollmentServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> EnrollmentServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> EnrollmentServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            EnrollmentServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
+        pub async fn enroll(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.EnrollmentService/Enroll",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.EnrollmentService", "Enroll"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The side of the token's maker. Admins only.
+        pub async fn attend_enrollment(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AttendEnrollmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AttendEnrollmentResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.EnrollmentService/AttendEnrollment",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("unibus.v1.EnrollmentService", "AttendEnrollment"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod enrollment_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServiceServer.
+    #[async_trait]
+    pub trait EnrollmentService: std::marker::Send + std::marker::Sync + 'static {
+        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
+        async fn enroll(
+            &self,
+            request: tonic::Request<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
+        /// The side of the token's maker. Admins only.
+        async fn attend_enrollment(
+            &self,
+            request: tonic::Request<super::AttendEnrollmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AttendEnrollmentResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
+    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
+    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
+    /// node; a node keeps letters in memory for a few seconds.
+    #[derive(Debug)]
+    pub struct EnrollmentServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> EnrollmentServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
+    where
+        T: EnrollmentService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.EnrollmentService/Enroll" => {
+                    #[allow(non_camel_case_types)]
+                    struct EnrollSvc<T: EnrollmentService>(pub Arc<T>);
+                    impl<
+                        T: EnrollmentService,
+                    > tonic::server::UnaryService<super::EnrollRequest>
+                    for EnrollSvc<T> {
+                        type Response = super::EnrollResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EnrollRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as EnrollmentService>::enroll(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EnrollSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.EnrollmentService/AttendEnrollment" => {
+                    #[allow(non_camel_case_types)]
+                    struct AttendEnrollmentSvc<T: EnrollmentService>(pub Arc<T>);
+                    impl<
+                        T: EnrollmentService,
+                    > tonic::server::UnaryService<super::AttendEnrollmentRequest>
+                    for AttendEnrollmentSvc<T> {
+                        type Response = super::AttendEnrollmentResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AttendEnrollmentRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as EnrollmentService>::attend_enrollment(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AttendEnrollmentSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for EnrollmentServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.EnrollmentService";
+    impl<T> tonic::server::NamedService for EnrollmentServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// An action that an admin requested, whether it was done or refused. Never holds content or secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditEntry {
+    /// Its sequence, from 1 on.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// Log time, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// The user: a handle, or "local" for a node's local socket.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The action, e.g. "user.change".
+    #[prost(string, tag = "4")]
+    pub verb: ::prost::alloc::string::String,
+    /// The target of the action, and its parameters.
+    #[prost(string, tag = "5")]
+    pub object: ::prost::alloc::string::String,
+    /// "OK", or the code of the refusal.
+    #[prost(string, tag = "6")]
+    pub result: ::prost::alloc::string::String,
+    /// The node and device through which the request came.
+    #[prost(string, tag = "7")]
+    pub origin: ::prost::alloc::string::String,
+    /// The request's id (16 bytes).
+    #[prost(bytes = "bytes", tag = "8")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// SHA-256 of the encoded entry before this one (32 bytes); empty in the first.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub previous_hash: ::prost::bytes::Bytes,
+}
+/// Requests entries of the audit log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadAuditRequest {
+    /// Sequence of the first entry; 0 = the oldest that is kept.
+    #[prost(uint64, tag = "1")]
+    pub from_sequence: u64,
+    /// Largest number of entries; 0 = 100, no more than 1,000.
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+}
+/// A page of the audit log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadAuditResponse {
+    /// In ascending order.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<AuditEntry>,
+    /// The newest sequence; 0 if there are no entries.
+    #[prost(uint64, tag = "2")]
+    pub head_sequence: u64,
+    /// SHA-256 of the encoded newest entry (32 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub head_hash: ::prost::bytes::Bytes,
+}
+/// Requests the topology.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetTopologyRequest {}
+/// A node and its address for clients.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeEndpoint {
+    /// The node's id.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name in the plan, e.g. "n1".
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// host:port of its gRPC listener.
+    #[prost(string, tag = "3")]
+    pub client_address: ::prost::alloc::string::String,
+}
+/// The leader of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupLeader {
+    /// 0 = meta, 1.. = shards.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The leader; 0 if unknown.
+    #[prost(uint64, tag = "2")]
+    pub leader: u64,
+}
+/// The topology.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetTopologyResponse {
+    /// The cluster's id (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// All nodes, by id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeEndpoint>,
+    /// All groups, by id.
+    #[prost(message, repeated, tag = "3")]
+    pub leaders: ::prost::alloc::vec::Vec<GroupLeader>,
+    /// The node that answered.
+    #[prost(uint64, tag = "4")]
+    pub node_id: u64,
+}
+/// Requests the status.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetStatusRequest {}
+/// A node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeStatus {
+    /// The node's id.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// host:port of its gRPC listener.
+    #[prost(string, tag = "3")]
+    pub client_address: ::prost::alloc::string::String,
+    /// host:port of its QUIC listener.
+    #[prost(string, tag = "4")]
+    pub peer_address: ::prost::alloc::string::String,
+    /// True if the answering node heard from it just now.
+    #[prost(bool, tag = "5")]
+    pub reachable: bool,
+    /// Round trip of the last exchange with it, in microseconds.
+    #[prost(uint64, tag = "6")]
+    pub round_trip_us: u64,
+    /// Version of its program.
+    #[prost(string, tag = "7")]
+    pub version: ::prost::alloc::string::String,
+    /// Milliseconds since its process started.
+    #[prost(uint64, tag = "8")]
+    pub uptime_ms: u64,
+    /// Its wall clock minus that of the answering node, in milliseconds.
+    #[prost(int64, tag = "9")]
+    pub clock_offset_ms: i64,
+    /// Bytes of its data directory.
+    #[prost(uint64, tag = "10")]
+    pub disk_used_bytes: u64,
+    /// Bytes that can still be written there.
+    #[prost(uint64, tag = "11")]
+    pub disk_free_bytes: u64,
+    /// Its groups, by id.
+    #[prost(message, repeated, tag = "12")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
+    /// Reasons why it is not ready; empty if it is.
+    #[prost(string, repeated, tag = "13")]
+    pub not_ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Open subscriptions.
+    #[prost(uint64, tag = "14")]
+    pub subscriptions: u64,
+    /// Duration of its last fsync of the log, in microseconds.
+    #[prost(uint64, tag = "15")]
+    pub last_fsync_us: u64,
+    /// The reason why it accepts no new messages as a leader: its disk is nearly full. Empty if it does accept them.
+    #[prost(string, tag = "16")]
+    pub disk_full: ::prost::alloc::string::String,
+    /// True if its disk has no space for the entries of other leaders either.
+    #[prost(bool, tag = "17")]
+    pub refuses_entries: bool,
+    /// The certificates of its ports.
+    #[prost(message, repeated, tag = "18")]
+    pub certificates: ::prost::alloc::vec::Vec<NodeCertificate>,
+    /// The newest level of commands that its program supports; 0 = the first.
+    #[prost(uint32, tag = "19")]
+    pub feature_level: u32,
+    /// Messages that it has stored for its clients since its start. Earlier versions do not set it.
+    #[prost(uint64, optional, tag = "20")]
+    pub published: ::core::option::Option<u64>,
+    /// Timeline entries that it has handed to its clients since its start. Earlier versions do not set it.
+    #[prost(uint64, optional, tag = "21")]
+    pub delivered: ::core::option::Option<u64>,
+    /// The users who are connected to it, by handle. Only of the node that answers, and only for admins.
+    #[prost(message, repeated, tag = "22")]
+    pub users: ::prost::alloc::vec::Vec<ConnectedUser>,
+    /// Its links to the other nodes, by id. Earlier versions report none.
+    #[prost(message, repeated, tag = "23")]
+    pub links: ::prost::alloc::vec::Vec<LinkStatus>,
+    /// Its place in the network; leaderships go to the best placed nodes.
+    #[prost(enumeration = "Placement", tag = "24")]
+    pub placement: i32,
+    /// On the leader of meta: the conditions that current changes of membership wait for.
+    #[prost(string, repeated, tag = "40")]
+    pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A node's measurements of its link to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkStatus {
+    /// The other node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Seconds since the other node was heard; 0 while it is reachable.
+    #[prost(uint64, tag = "2")]
+    pub silent_seconds: u64,
+    /// Round trip without load, in microseconds; 0 if it was never measured.
+    #[prost(uint64, tag = "3")]
+    pub round_trip_us: u64,
+    /// Packets per thousand to the other node that were lost recently.
+    #[prost(uint32, tag = "4")]
+    pub loss_per_thousand: u32,
+}
+/// A user who is connected to a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectedUser {
+    /// The user's handle.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Open connections.
+    #[prost(uint32, tag = "2")]
+    pub connections: u32,
+    /// Open subscriptions.
+    #[prost(uint32, tag = "3")]
+    pub subscriptions: u32,
+}
+/// A certificate that a node uses.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeCertificate {
+    /// "peer" or "client".
+    #[prost(string, tag = "1")]
+    pub port: ::prost::alloc::string::String,
+    /// End of its validity, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub expires_ms: u64,
+    /// SHA-256 of the certificate (32 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub fingerprint: ::prost::bytes::Bytes,
+}
+/// A replica of a group on a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaStatus {
+    /// 0 = meta, 1.. = shards.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// "leader", "follower", "candidate" or "learner". A leader that a majority no longer answers is a candidate.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Raft term.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The leader; 0 if none is known that is heard and has a majority.
+    #[prost(uint64, tag = "4")]
+    pub leader: u64,
+    /// Index of the last entry in its log.
+    #[prost(uint64, tag = "5")]
+    pub last_index: u64,
+    /// Index up to which it knows entries to be committed.
+    #[prost(uint64, tag = "6")]
+    pub committed_index: u64,
+    /// Index up to which it has applied.
+    #[prost(uint64, tag = "7")]
+    pub applied_index: u64,
+    /// State hash at `state_hash_index`, in hex: equal on all replicas at the same index.
+    #[prost(string, tag = "8")]
+    pub state_hash: ::prost::alloc::string::String,
+    /// The applied index to which the hash belongs (a multiple of 256, or 0).
+    #[prost(uint64, tag = "9")]
+    pub state_hash_index: u64,
+    /// Index up to which its log was purged.
+    #[prost(uint64, tag = "10")]
+    pub purged_index: u64,
+    /// Number of rooms of the group.
+    #[prost(uint64, tag = "11")]
+    pub rooms: u64,
+    /// Index of its last snapshot; 0 if there is none.
+    #[prost(uint64, tag = "12")]
+    pub snapshot_index: u64,
+    /// Milliseconds by which the group's log time is ahead of what most clocks allow; 0 if it is not.
+    #[prost(uint64, tag = "13")]
+    pub log_time_ahead_ms: u64,
+    /// Milliseconds since the replica was last known to be up to date; 0 while it is.
+    #[prost(uint64, tag = "14")]
+    pub stale_ms: u64,
+    /// On the leader: the other members of the group, with their progress and last answers.
+    #[prost(message, repeated, tag = "15")]
+    pub followers: ::prost::alloc::vec::Vec<FollowerStatus>,
+    /// Bytes of its log since the last request for a snapshot.
+    #[prost(uint64, tag = "20")]
+    pub log_bytes: u64,
+}
+/// A member of a group, as the group's leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowerStatus {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Index up to which its log is known to agree with the leader's.
+    #[prost(uint64, tag = "2")]
+    pub matched_index: u64,
+    /// Milliseconds since its last answer to the leader, which sends something several times a second. Rounded
+    /// down to half a second.
+    #[prost(uint64, tag = "3")]
+    pub silent_ms: u64,
+}
+/// The status.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetStatusResponse {
+    /// The cluster's id (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// All nodes, by id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeStatus>,
+    /// The node that answered.
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
+    /// Problems of the cluster, worst first; empty if there are none.
+    #[prost(string, repeated, tag = "4")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Moves a leadership.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferLeaderRequest {
+    /// The group.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The node that becomes the leader; it must be a voter that is caught up.
+    #[prost(uint64, tag = "2")]
+    pub to: u64,
+}
+/// The result of the transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferLeaderResponse {
+    /// The new leader, confirmed by a majority.
+    #[prost(uint64, tag = "1")]
+    pub leader: u64,
+    /// Microseconds until the confirmation.
+    #[prost(uint64, tag = "2")]
+    pub took_us: u64,
+}
+/// Builds snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {}
+/// The new snapshots.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotResponse {
+    /// Index of each group's newest snapshot.
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
+}
+/// Requests the groups.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListGroupsRequest {}
+/// The groups.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListGroupsResponse {
+    /// By id.
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<GroupInfo>,
+    /// The node that answered.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+}
+/// A group, as the answering node sees it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupInfo {
+    /// 0 = meta, 1.. = shards.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The leader; 0 if none is known.
+    #[prost(uint64, tag = "2")]
+    pub leader: u64,
+    /// The node that leads the group when all nodes are healthy; 0 while the nodes are not registered yet.
+    #[prost(uint64, tag = "3")]
+    pub preferred: u64,
+    /// Raft term.
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+    /// Its voters, by node id.
+    #[prost(message, repeated, tag = "5")]
+    pub members: ::prost::alloc::vec::Vec<GroupMember>,
+}
+/// A voter of a group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupMember {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// True if the answering node heard from it within the last two seconds; the fields below are its last report.
+    #[prost(bool, tag = "3")]
+    pub reachable: bool,
+    /// "leader", "follower", "candidate" or "learner".
+    #[prost(string, tag = "4")]
+    pub role: ::prost::alloc::string::String,
+    /// Index up to which it has applied.
+    #[prost(uint64, tag = "5")]
+    pub applied_index: u64,
+    /// Committed entries that it has not applied.
+    #[prost(uint64, tag = "6")]
+    pub lag: u64,
+    /// Bytes of its log since the last request for a snapshot.
+    #[prost(uint64, tag = "7")]
+    pub log_bytes: u64,
+    /// Index of its last snapshot; 0 if there is none.
+    #[prost(uint64, tag = "8")]
+    pub snapshot_index: u64,
+}
+/// Requests a comparison of all replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyRequest {}
+/// The comparison.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyResponse {
+    /// By group.
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<GroupVerification>,
+}
+/// The replicas of a group at one index.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupVerification {
+    /// 0 = meta, 1.. = shards.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// The index; 0 if the nodes could not agree on one.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// Differences, each with node, group, index or segment; empty if all compared replicas are equal.
+    #[prost(string, repeated, tag = "3")]
+    pub differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Reasons why some or all replicas could not be compared; empty if all were.
+    #[prost(string, repeated, tag = "4")]
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its voters, by node id.
+    #[prost(message, repeated, tag = "5")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaContent>,
+}
+/// The content of a replica at an index.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaContent {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The reason why it has no hash at the index, or could not be asked; empty if it has one.
+    #[prost(string, tag = "3")]
+    pub missing: ::prost::alloc::string::String,
+    /// Its state hash at the index (32 bytes).
+    #[prost(bytes = "bytes", tag = "4")]
+    pub state_hash: ::prost::bytes::Bytes,
+    /// Its sealed segments, by id.
+    #[prost(message, repeated, tag = "5")]
+    pub segments: ::prost::alloc::vec::Vec<SealedSegment>,
+}
+/// A sealed file of a shard's timeline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SealedSegment {
+    /// Its id in the shard.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Size in bytes.
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// Hash of the whole file (32 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: ::prost::bytes::Bytes,
+}
+/// Requests the configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetConfigRequest {}
+/// The configuration.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetConfigResponse {
+    /// The node that answered.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Every key, in the order of the manual.
+    #[prost(message, repeated, tag = "3")]
+    pub values: ::prost::alloc::vec::Vec<ConfigValue>,
+}
+/// A key of a node's configuration.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigValue {
+    /// The key, e.g. "listen.client".
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Its value; for keys and certificates the path of the file. Empty if it is not set and has no default.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// "default", "file", "env" or "flag".
+    #[prost(string, tag = "3")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// A registered node, and the progress towards its wanted state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeInfo {
+    /// The node's id.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// host:port of its gRPC listener.
+    #[prost(string, tag = "3")]
+    pub client_address: ::prost::alloc::string::String,
+    /// host:port of its QUIC listener.
+    #[prost(string, tag = "4")]
+    pub peer_address: ::prost::alloc::string::String,
+    /// The uuid of its data directory (16 bytes).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub directory_id: ::prost::bytes::Bytes,
+    /// Its wanted state.
+    #[prost(enumeration = "NodeState", tag = "6")]
+    pub state: i32,
+    /// The node that it replaces; 0 = none.
+    #[prost(uint64, tag = "7")]
+    pub replaces: u64,
+    /// The node that replaces it; 0 = none.
+    #[prost(uint64, tag = "8")]
+    pub replaced_by: u64,
+    /// Groups in which it has its wanted state already.
+    #[prost(uint32, tag = "9")]
+    pub groups_moved: u32,
+    /// Number of all groups.
+    #[prost(uint32, tag = "10")]
+    pub groups: u32,
+    /// Number of groups that it leads.
+    #[prost(uint32, tag = "11")]
+    pub leads: u32,
+    /// True if the answering node heard from it within the last two seconds.
+    #[prost(bool, tag = "12")]
+    pub reachable: bool,
+    /// Time of the last change of its wanted state, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "13")]
+    pub changed_ms: u64,
+}
+/// Requests the nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNodesRequest {}
+/// The nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListNodesResponse {
+    /// By id; those that ask to join are last.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeInfo>,
+    /// The conditions that current changes wait for.
+    #[prost(string, repeated, tag = "2")]
+    pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Admits a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddNodeRequest {
+    /// 16 bytes; a repeated id gets the same answer.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id of a node that asks to join.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+/// The recorded change; the groups follow.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddNodeResponse {
+    /// The node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
+/// Drains a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainNodeRequest {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+/// The recorded change; the leaderships follow.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainNodeResponse {
+    /// The node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
+/// Lets a drained node lead again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndrainNodeRequest {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+/// The recorded change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndrainNodeResponse {
+    /// The node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
+/// Removes a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeRequest {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+/// The recorded change; the groups follow.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeResponse {
+    /// The node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
+/// Replaces a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceNodeRequest {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id of the node that leaves.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Name or id of a node that asks to join.
+    #[prost(string, tag = "3")]
+    pub with: ::prost::alloc::string::String,
+}
+/// The recorded change; the groups follow.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceNodeResponse {
+    /// The new node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
+/// Requests certificate requests, or installs certificates.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewCertificatesRequest {
+    /// Certificates and trusted authorities, named as by `unibus-node plan`; used within seconds, all or none. Empty:
+    /// nothing is changed.
+    #[prost(message, repeated, tag = "1")]
+    pub files: ::prost::alloc::vec::Vec<FolderFile>,
+}
+/// The certificate requests to sign.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewCertificatesResponse {
+    /// The answering node.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// PKCS #10 request of the peer port's key, DER.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub peer_request: ::prost::bytes::Bytes,
+    /// PKCS #10 request of the client port's key, DER.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub client_request: ::prost::bytes::Bytes,
+}
+/// A node's place in the network, from the best to the worst for a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Placement {
+    /// Not reported, as by earlier versions.
+    Unspecified = 0,
+    /// No other node is clearly better placed.
+    Near = 1,
+    /// Another node is much nearer to a majority.
+    Far = 2,
+    /// Another node reaches more nodes.
+    PartlyCutOff = 3,
+}
+impl Placement {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PLACEMENT_UNSPECIFIED",
+            Self::Near => "PLACEMENT_NEAR",
+            Self::Far => "PLACEMENT_FAR",
+            Self::PartlyCutOff => "PLACEMENT_PARTLY_CUT_OFF",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PLACEMENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "PLACEMENT_NEAR" => Some(Self::Near),
+            "PLACEMENT_FAR" => Some(Self::Far),
+            "PLACEMENT_PARTLY_CUT_OFF" => Some(Self::PartlyCutOff),
+            _ => None,
+        }
+    }
+}
+/// The wanted state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeState {
+    /// Not set.
+    Unspecified = 0,
+    /// Votes in every group.
+    Voter = 1,
+    /// Votes, but leads no group.
+    Draining = 2,
+    /// Leaves every group.
+    Removing = 3,
+    /// Has left. Its id is never used again.
+    Removed = 4,
+    /// Is no member, and asks to join.
+    Waiting = 5,
+}
+impl NodeState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NODE_STATE_UNSPECIFIED",
+            Self::Voter => "NODE_STATE_VOTER",
+            Self::Draining => "NODE_STATE_DRAINING",
+            Self::Removing => "NODE_STATE_REMOVING",
+            Self::Removed => "NODE_STATE_REMOVED",
+            Self::Waiting => "NODE_STATE_WAITING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "NODE_STATE_VOTER" => Some(Self::Voter),
+            "NODE_STATE_DRAINING" => Some(Self::Draining),
+            "NODE_STATE_REMOVING" => Some(Self::Removing),
+            "NODE_STATE_REMOVED" => Some(Self::Removed),
+            "NODE_STATE_WAITING" => Some(Self::Waiting),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod cluster_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The cluster: its nodes and Raft groups.
+    #[derive(Debug, Clone)]
+    pub struct ClusterServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> ClusterServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ClusterServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ClusterServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the addresses of the nodes and the leaders of the groups. Any signed-in user may ask; SDKs do.
+        pub async fn get_topology(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetTopologyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetTopologyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/GetTopology",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetTopology"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the state of the nodes and groups. The answering node asks the others first; one that is silent for about
+        /// a second counts as not reachable.
+        pub async fn get_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/GetStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetStatus"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Moves the leadership of a group. Admins only.
+        pub async fn transfer_leader(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransferLeaderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/TransferLeader",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "TransferLeader"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Builds a snapshot of each group on this node. Admins only.
+        pub async fn snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/Snapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "Snapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the leader and the preferred leader of each group, and the progress of its members.
+        pub async fn list_groups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListGroupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGroupsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/ListGroups",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ListGroups"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Compares the replicas of every group at one index. Admins only.
+        pub async fn verify(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VerifyRequest>,
+        ) -> std::result::Result<tonic::Response<super::VerifyResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/Verify",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "Verify"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the configuration of the answering node, without secrets. Admins only.
+        pub async fn get_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/GetConfig",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "GetConfig"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the nodes with their wanted state and progress, those that ask to join, and those that were removed.
+        /// Admins only.
+        pub async fn list_nodes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNodesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/ListNodes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ListNodes"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Admits a node that asks to join. Admins only.
+        pub async fn add_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/AddNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "AddNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Moves all leaderships away from a node, so that it can be stopped. Admins only.
+        pub async fn drain_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DrainNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/DrainNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "DrainNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets a drained node lead again. Admins only.
+        pub async fn undrain_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UndrainNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UndrainNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/UndrainNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "UndrainNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a node from the cluster for good. Admins only.
+        pub async fn remove_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/RemoveNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "RemoveNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Replaces a node by one that asks to join. Admins only.
+        pub async fn replace_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/ReplaceNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ReplaceNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
+        /// certificates. Admins only.
+        pub async fn renew_certificates(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewCertificatesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewCertificatesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/RenewCertificates",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("unibus.v1.ClusterService", "RenewCertificates"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
+        pub async fn read_audit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadAuditRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAuditResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/ReadAudit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "ReadAudit"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod cluster_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
+    #[async_trait]
+    pub trait ClusterService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the addresses of the nodes and the leaders of the groups. Any signed-in user may ask; SDKs do.
+        async fn get_topology(
+            &self,
+            request: tonic::Request<super::GetTopologyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetTopologyResponse>,
+            tonic::Status,
+        >;
+        /// Returns the state of the nodes and groups. The answering node asks the others first; one that is silent for about
+        /// a second counts as not reachable.
+        async fn get_status(
+            &self,
+            request: tonic::Request<super::GetStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStatusResponse>,
+            tonic::Status,
+        >;
+        /// Moves the leadership of a group. Admins only.
+        async fn transfer_leader(
+            &self,
+            request: tonic::Request<super::TransferLeaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransferLeaderResponse>,
+            tonic::Status,
+        >;
+        /// Builds a snapshot of each group on this node. Admins only.
+        async fn snapshot(
+            &self,
+            request: tonic::Request<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        >;
+        /// Returns the leader and the preferred leader of each group, and the progress of its members.
+        async fn list_groups(
+            &self,
+            request: tonic::Request<super::ListGroupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGroupsResponse>,
+            tonic::Status,
+        >;
+        /// Compares the replicas of every group at one index. Admins only.
+        async fn verify(
+            &self,
+            request: tonic::Request<super::VerifyRequest>,
+        ) -> std::result::Result<tonic::Response<super::VerifyResponse>, tonic::Status>;
+        /// Returns the configuration of the answering node, without secrets. Admins only.
+        async fn get_config(
+            &self,
+            request: tonic::Request<super::GetConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetConfigResponse>,
+            tonic::Status,
+        >;
+        /// Returns the nodes with their wanted state and progress, those that ask to join, and those that were removed.
+        /// Admins only.
+        async fn list_nodes(
+            &self,
+            request: tonic::Request<super::ListNodesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNodesResponse>,
+            tonic::Status,
+        >;
+        /// Admits a node that asks to join. Admins only.
+        async fn add_node(
+            &self,
+            request: tonic::Request<super::AddNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::AddNodeResponse>, tonic::Status>;
+        /// Moves all leaderships away from a node, so that it can be stopped. Admins only.
+        async fn drain_node(
+            &self,
+            request: tonic::Request<super::DrainNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DrainNodeResponse>,
+            tonic::Status,
+        >;
+        /// Lets a drained node lead again. Admins only.
+        async fn undrain_node(
+            &self,
+            request: tonic::Request<super::UndrainNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UndrainNodeResponse>,
+            tonic::Status,
+        >;
+        /// Removes a node from the cluster for good. Admins only.
+        async fn remove_node(
+            &self,
+            request: tonic::Request<super::RemoveNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveNodeResponse>,
+            tonic::Status,
+        >;
+        /// Replaces a node by one that asks to join. Admins only.
+        async fn replace_node(
+            &self,
+            request: tonic::Request<super::ReplaceNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceNodeResponse>,
+            tonic::Status,
+        >;
+        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
+        /// certificates. Admins only.
+        async fn renew_certificates(
+            &self,
+            request: tonic::Request<super::RenewCertificatesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewCertificatesResponse>,
+            tonic::Status,
+        >;
+        /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
+        async fn read_audit(
+            &self,
+            request: tonic::Request<super::ReadAuditRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAuditResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The cluster: its nodes and Raft groups.
+    #[derive(Debug)]
+    pub struct ClusterServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ClusterServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ClusterServiceServer<T>
+    where
+        T: ClusterService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.ClusterService/GetTopology" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetTopologySvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::GetTopologyRequest>
+                    for GetTopologySvc<T> {
+                        type Response = super::GetTopologyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetTopologyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::get_topology(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetTopologySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/GetStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetStatusSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::GetStatusRequest>
+                    for GetStatusSvc<T> {
+                        type Response = super::GetStatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::get_status(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/TransferLeader" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransferLeaderSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::TransferLeaderRequest>
+                    for TransferLeaderSvc<T> {
+                        type Response = super::TransferLeaderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TransferLeaderRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::transfer_leader(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransferLeaderSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/Snapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct SnapshotSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
+                        type Response = super::SnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/ListGroups" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListGroupsSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ListGroupsRequest>
+                    for ListGroupsSvc<T> {
+                        type Response = super::ListGroupsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListGroupsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::list_groups(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListGroupsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/Verify" => {
+                    #[allow(non_camel_case_types)]
+                    struct VerifySvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::VerifyRequest>
+                    for VerifySvc<T> {
+                        type Response = super::VerifyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VerifyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::verify(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VerifySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/GetConfig" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetConfigSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::GetConfigRequest>
+                    for GetConfigSvc<T> {
+                        type Response = super::GetConfigResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetConfigRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::get_config(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetConfigSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/ListNodes" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListNodesSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ListNodesRequest>
+                    for ListNodesSvc<T> {
+                        type Response = super::ListNodesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListNodesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::list_nodes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListNodesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/AddNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct AddNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::AddNodeRequest>
+                    for AddNodeSvc<T> {
+                        type Response = super::AddNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AddNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::add_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AddNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/DrainNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct DrainNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::DrainNodeRequest>
+                    for DrainNodeSvc<T> {
+                        type Response = super::DrainNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DrainNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::drain_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DrainNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/UndrainNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct UndrainNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::UndrainNodeRequest>
+                    for UndrainNodeSvc<T> {
+                        type Response = super::UndrainNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UndrainNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::undrain_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UndrainNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/RemoveNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::RemoveNodeRequest>
+                    for RemoveNodeSvc<T> {
+                        type Response = super::RemoveNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::remove_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/ReplaceNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplaceNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ReplaceNodeRequest>
+                    for ReplaceNodeSvc<T> {
+                        type Response = super::ReplaceNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplaceNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::replace_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplaceNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/RenewCertificates" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewCertificatesSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::RenewCertificatesRequest>
+                    for RenewCertificatesSvc<T> {
+                        type Response = super::RenewCertificatesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewCertificatesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::renew_certificates(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewCertificatesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/ReadAudit" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadAuditSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ReadAuditRequest>
+                    for ReadAuditSvc<T> {
+                        type Response = super::ReadAuditResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadAuditRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::read_audit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadAuditSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ClusterServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.ClusterService";
+    impl<T> tonic::server::NamedService for ClusterServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
+use prost::Message as _;
 use unibus_machine::verify_bundle;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
@@ -223,7 +224,10 @@ impl<E: Env> Service<E> {
         let signatures = claims.signatures.iter().find(|signature| own(signature)).cloned().into_iter().collect();
         let mut claims = Signed { r#type: TokenClaims::TYPE.into(), payload: claims.payload.clone(), signatures };
         claims.add_signature::<TokenClaims>(parts.identity.cluster, &parts.sign_key);
-        Ok(SignInResponse { token: Some(Token { claims: Some(claims) }), topology: Some(self.topology()) })
+        Ok(SignInResponse {
+            token: Some(Token { claims: Some(claims) }),
+            topology: self.topology().encode_to_vec().into(),
+        })
     }
 
     fn challenges(&self) -> MutexGuard<'_, Challenges<E>> {

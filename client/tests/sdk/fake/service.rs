@@ -121,7 +121,10 @@ impl v1::auth_service_server::AuthService for Server {
             return Err(status(ErrorCode::DeviceNotFound, 0));
         }
         state.sign_ins += 1;
-        Ok(Response::new(v1::SignInResponse { token: Some(v1::Token { claims: Some(signed) }), topology: None }))
+        Ok(Response::new(v1::SignInResponse {
+            token: Some(v1::Token { claims: Some(signed) }),
+            topology: Default::default(),
+        }))
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
