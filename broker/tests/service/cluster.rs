@@ -87,7 +87,21 @@ impl Cluster {
             sleep::<HubEnv>(Duration::from_millis(10)).await;
         }
         cluster.spread().await;
+        // Until then, a new leader refuses to hand its group over. The SDK retries that, but these tests have no SDK.
+        eventually("all followers have answered their leaders", || cluster.is_followed()).await;
         cluster
+    }
+
+    fn is_followed(&self) -> bool {
+        let is_led = |group: GroupId| {
+            self.nodes.iter().any(|node| {
+                let shards = node.service().shards();
+                let status = shards.group(group).unwrap().status();
+                let has_answered = |voter| status.matched.get(voter).is_some_and(|index| *index > 0);
+                status.leader == Some(shards.node()) && status.voters.iter().all(has_answered)
+            })
+        };
+        self.nodes[0].service().shards().ids().all(is_led)
     }
 
     /// The data directories of the nodes.
