@@ -97,7 +97,7 @@ impl Cluster {
             self.nodes.iter().any(|node| {
                 let shards = node.service().shards();
                 let status = shards.group(group).unwrap().status();
-                let has_answered = |voter| status.matched.get(voter).is_some_and(|index| *index > 0);
+                let has_answered = |voter: &NodeId| *voter == shards.node() || status.matched.get(voter) > Some(&0);
                 status.leader == Some(shards.node()) && status.voters.iter().all(has_answered)
             })
         };
