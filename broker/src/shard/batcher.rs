@@ -1,8 +1,8 @@
 //! Combines the publishes of a shard into log entries.
 //!
-//! A batch leaves at once while few of its shard are in flight ([`window::depth`]); otherwise when one returns, or
+//! A batch leaves at once while few of its shard are in flight (`window::depth`); otherwise when one returns, or
 //! when it is full. There is no timer: under light load nothing waits, under heavy load the entries grow. While the
-//! [`Window`] is full, only small publishes leave. One task per shard proposes, so batches enter the log in order.
+//! `Window` is full, only small publishes leave. One task per shard proposes, so batches enter the log in order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
