@@ -95,7 +95,7 @@ impl Cluster {
     fn is_followed(&self) -> bool {
         let is_led = |group: GroupId| {
             self.nodes.iter().any(|node| {
-                let shards = node.service().shards();
+                let shards = node.service().shards().clone();
                 let status = shards.group(group).unwrap().status();
                 let has_answered = |voter: &NodeId| *voter == shards.node() || status.matched.get(voter) > Some(&0);
                 status.leader == Some(shards.node()) && status.voters.iter().all(has_answered)
