@@ -70,7 +70,7 @@ impl Again {
         }
         let is_short = |word: &&String| word.len() < 80;
         let words = self.0.iter().filter(is_short).map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
-        format!("the same command (long arguments are omitted here): unibusctl {words}")
+        format!("the same command as before, adding back the long arguments that are omitted here: unibusctl {words}")
     }
 }
 

@@ -42,7 +42,11 @@ impl Place {
 
     /// The room of an agent; an error if its name is no token of a subject.
     pub fn of(self, agent: &str) -> Result<Subject, String> {
-        let invalid = || format!("found the agent {agent:?}, expected a name made of A-Z a-z 0-9 _ - without dots");
+        let invalid = || {
+            format!(
+                "{agent:?} is not a valid agent name: use only letters (A-Z, a-z), digits, `_` and `-`, without dots"
+            )
+        };
         let is_token = !agent.contains('.');
         format!("agent.{agent}.{}", self.as_str()).parse().ok().filter(|_| is_token).ok_or_else(invalid)
     }

@@ -40,12 +40,15 @@ pub fn failure(error: &Error) -> Option<Failure> {
             )
         }
         Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            format!("free space on the disk of {dir}, then run the same command again: df -h '{dir}'")
+            format!(
+                "free space on the disk that holds {dir}, then run the same command again; to see the free space, \
+                 run: df -h '{dir}'"
+            )
         }
         Some(_) => format!("make {dir} a writable folder, or set XDG_DATA_HOME to another place"),
         None => format!(
-            "move {} elsewhere, so that the next run creates new keys; then run `unibusctl key backup restore` to \
-             read old messages again",
+            "move the key store {} elsewhere, so that the next command creates new encryption keys; then, to read old \
+             messages again, run `unibusctl key backup restore`",
             path.display()
         ),
     };
@@ -86,8 +89,8 @@ pub async fn do_without<'a, T>(
     }
     let is_json = std::env::args_os().any(|argument| argument == "--json");
     Output::new(is_json).hint(format!(
-        "{}; {subject} is plaintext and needs no keys, but without them this device cannot check whether the room \
-         used to be encrypted",
+        "{}; continuing without the key store, because room {subject} is plaintext and needs no keys; however, this \
+         device cannot check whether the room used to be encrypted",
         error.message
     ));
     prepare(copy.dir.join("none")).await

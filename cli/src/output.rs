@@ -137,7 +137,9 @@ pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> 
         table = self::table(head, rows, &shown, PROSE[0]);
     }
     let left_out: Vec<_> = (0..head.len()).filter(|at| !shown.contains(at)).map(|at| head[at].0).collect();
-    let note = || format!("not shown, as the terminal is narrow: {}; --json has everything", left_out.join(", "));
+    let note = || {
+        format!("the terminal is too narrow for these columns: {}; use --json to see all columns", left_out.join(", "))
+    };
     Rendered { text: table.trim_fmt(), left_out: (!left_out.is_empty()).then(|| fold(&note(), width)) }
 }
 
@@ -352,7 +354,7 @@ mod tests {
         }
         assert_eq!(
             of(Some(60)).left_out.as_deref(),
-            Some("not shown, as the terminal is narrow: address; --json has\neverything")
+            Some("the terminal is too narrow for these columns: address; use\n--json to see all columns")
         );
         let long = vec![vec!["w".repeat(90), "x".into()]];
         assert!(render(&[("a", 0), ("b", 1)], &long, Some(80)).text.contains(&"w".repeat(90)), "no word is broken");

@@ -83,7 +83,11 @@ impl fmt::Display for MessagePlace {
 
 /// Parses `team.secrets/42`.
 pub fn message_place(text: &str) -> Result<MessagePlace, String> {
-    let invalid = || format!("found {text:?}, expected a room and a sequence, such as team.secrets/42");
+    let invalid = || {
+        format!(
+            "found {text:?}, expected a room name and a sequence number separated by a slash, such as team.secrets/42"
+        )
+    };
     let (subject, sequence) = text.split_once('/').ok_or_else(invalid)?;
     let subject = subject.parse().map_err(|_| invalid())?;
     Ok(MessagePlace { subject, sequence: sequence.parse().map_err(|_| invalid())? })
@@ -127,10 +131,9 @@ pub fn bounds_of<T>(one: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Resu
 
 /// Parses `1500` or `1500/s`.
 pub fn rate(text: &str) -> Result<NonZeroU32, String> {
-    text.strip_suffix("/s")
-        .unwrap_or(text)
-        .parse()
-        .map_err(|_| format!("found {text:?}, expected messages per second above zero, such as 1500 or 1500/s"))
+    text.strip_suffix("/s").unwrap_or(text).parse().map_err(|_| {
+        format!("found {text:?}, expected a positive number of messages per second, such as 1500 or 1500/s")
+    })
 }
 
 /// Parses `90m`, `7d`, `none`; returns milliseconds, 0 for no limit.
@@ -146,7 +149,7 @@ pub fn retain_bytes(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(0),
         _ => match size(text)? {
-            0 => Err("found 0, expected a size above zero, such as 64MiB or 1GiB, or none".into()),
+            0 => Err("found 0, expected a size above zero, such as 64MiB or 1GiB, or `none` for no limit".into()),
             bytes => Ok(bytes as u64),
         },
     }
@@ -163,7 +166,7 @@ pub fn retain_work(text: &str) -> Result<bool, String> {
 
 /// Parses `100000`, `none`; returns entries, 0 for no limit.
 pub fn retain_messages(text: &str) -> Result<u64, String> {
-    let invalid = || format!("found {text:?}, expected a number above zero, such as 100000, or none");
+    let invalid = || format!("found {text:?}, expected a number above zero, such as 100000, or `none` for no limit");
     match text {
         "none" => Ok(0),
         _ => text.parse().ok().filter(|count| *count > 0).ok_or_else(invalid),
@@ -196,7 +199,7 @@ pub fn start_at(text: &str) -> Result<StartAt, String> {
         _ => text
             .parse()
             .map(StartAt::Sequence)
-            .map_err(|_| format!("found {text:?}, expected earliest, latest or a sequence such as 4711")),
+            .map_err(|_| format!("found {text:?}, expected earliest, latest or a sequence number such as 4711")),
     }
 }
 

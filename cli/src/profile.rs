@@ -59,8 +59,10 @@ impl Store {
     /// The user's own directory: `$XDG_CONFIG_HOME/unibus`, or else `~/.config/unibus`.
     pub fn of_user() -> Result<Self> {
         let dir = config_dir().ok_or_else(|| {
-            Failure::local("cannot locate the profiles: neither XDG_CONFIG_HOME nor HOME is set")
-                .remedy("export HOME=/path/to/your/home")
+            Failure::local(
+                "cannot locate the folder that holds the connection profiles: neither XDG_CONFIG_HOME nor HOME is set",
+            )
+            .remedy("export HOME=/path/to/your/home")
         })?;
         Ok(Self { dir })
     }

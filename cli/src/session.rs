@@ -251,8 +251,11 @@ pub fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> R
     if answer.trim() == name {
         return Ok(());
     }
-    Err(Failure::local(format!("not confirmed: found {:?}, expected {name:?}; nothing was changed", answer.trim()))
-        .remedy("add --yes to confirm without a prompt"))
+    Err(Failure::local(format!(
+        "not confirmed: you typed {:?}, but the command continues only if you type {name:?}; nothing was changed",
+        answer.trim()
+    ))
+    .remedy("add --yes to confirm without a prompt"))
 }
 
 /// Like [`confirm`], for messages that nobody can bring back: without a terminal to ask on, it needs `--yes`.

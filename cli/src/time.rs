@@ -135,7 +135,10 @@ impl Moment {
             AmbiguousOffset::Fold { before, after } => {
                 let (first, second) = (shown(before).unwrap_or_default(), shown(after).unwrap_or_default());
                 let (taken, other) = if twice == Twice::First { (first, second) } else { (second, first) };
-                Some(format!("{local} occurs twice in this time zone; using {taken}; the other one is {other}"))
+                Some(format!(
+                    "{local} occurs twice in this time zone because of a clock change; using {taken}; the other \
+                     possible time is {other}"
+                ))
             }
         };
         Ok((ms(taken), note))

@@ -97,7 +97,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     };
     refused(
         "unibusctl backup extract kept c.gone --as old.gone",
-        "found no room c.gone, expected one of its 3 rooms: c.plain",
+        "found no room c.gone in this backup; its 3 rooms are: c.plain",
     );
     refused("unibusctl backup extract kept c.short --as old.plain", "old.plain: found other messages");
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");
@@ -109,7 +109,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     let (_, mut record) = backups.load(None).unwrap();
     record.source.as_mut().unwrap().feature_level = 99;
     backups.save("3000", &record).unwrap();
-    refused("unibusctl backup extract kept c.short --as old.gone", "found commands of level 99");
+    refused("unibusctl backup extract kept c.short --as old.gone", "it has feature level 99");
     dev.ok("rm kept/3000.backup");
     dev.ok("for file in kept/files/*; do printf X | dd of=$file bs=1 seek=40 conv=notrunc; done");
     refused("unibusctl backup extract kept c.short --as old.gone", "found altered bytes");
@@ -205,5 +205,5 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
 
     dev.ok("unibusctl room create later && for file in backups/files/*; do echo damaged >>$file; done");
     let said = dev.fails("unibusctl backup create backups", &[0]);
-    assert!(said.contains("older backups need it"), "{said}");
+    assert!(said.contains("older backups need this damaged file"), "{said}");
 }

@@ -183,7 +183,7 @@ fn checks_of_one_thing(dev: &Dev) {
         (
             "consumer seen.jobs workers --waiting 20 --oldest 1h --dead 0",
             0,
-            "OK: workers of seen.jobs: 20",
+            "OK: consumer workers of seen.jobs: 20",
             "'waiting'=20;;20",
         ),
         ("consumer seen.jobs workers --waiting 10,20", 1, "WARNING: ", "'waiting'=20;10;20"),
@@ -298,7 +298,7 @@ fn remedies_and_next_steps(dev: &Dev) {
         ),
         (
             "unibusctl room create said.history --share-history",
-            "what was said before",
+            "both new and earlier messages",
             "unibusctl room member add said.history bob",
         ),
         ("unibusctl room update said.next --retain-age 7d", "unibusctl room info said.next", ""),

@@ -8,7 +8,8 @@ use unibus_proto::id::Handle;
 /// Commands of `agent`.
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
-    /// Creates an agent with its identity, user, rooms, rights, inbox and profile
+    /// Sets up an account for an agent, such as a language model: creates its identity file, user, rooms, access
+    /// rights, task inbox and unibusctl profile
     ///
     /// You need the cluster's admin role, and become the agent's owner. The agent gets three plaintext rooms:
     /// agent.NAME.in for tasks, agent.NAME.out for its announcements, and agent.NAME.live to show that it is running.
@@ -26,7 +27,8 @@ pub enum AgentCommand {
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },
-    /// Lists the agents, whether each is running, and when it last published an announcement
+    /// Lists the agents, and shows for each whether it is running and when it last published to its announcement room,
+    /// agent.NAME.out
     #[command(
         before_help = "Examples:\n  unibusctl agent list\n  unibusctl agent list --json",
         after_help = "Next: unibusctl pub agent.NAME.in TEXT"

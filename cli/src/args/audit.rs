@@ -7,8 +7,8 @@ use clap::Subcommand;
 pub enum AuditCommand {
     /// Shows the newest entries of the audit log: user, action, target, result and node
     ///
-    /// Refused actions are listed too. Changes that members make to a room are not listed here; they are recorded in
-    /// the room's signed membership log (its roster).
+    /// The audit log also lists actions that were refused. It does not list the changes that a room's members make to
+    /// that room, because each room records those in its own signed log.
     #[command(
         before_help = "Examples:\n  unibusctl audit tail\n  unibusctl audit tail --count 100 --json",
         after_help = "Next: unibusctl audit verify"

@@ -48,7 +48,8 @@ pub enum BackupCommand {
 /// interrupted, run it again to continue. If you give `-` as the folder, the backup is written to standard output as a
 /// tar archive.
 ///
-/// You need the admin role or the backup right: unibusctl grant add USER backup '>'.
+/// To create a backup, you need the cluster's admin role or the `backup` right. An admin can grant that right with
+/// `unibusctl grant add USER backup '>'`.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -63,8 +64,8 @@ pub struct BackupCreateArgs {
     pub dir: PathBuf,
     /// Maximum download rate in bytes per second, such as 100MiB
     ///
-    /// The default is 32 MiB per second while the cluster is storing messages, so that publishers are not slowed down.
-    /// An idle cluster is backed up at full speed.
+    /// Without --rate, the download is limited to 32 MiB per second while clients are publishing messages, so that the
+    /// backup does not slow them down. An idle cluster is backed up at full speed.
     #[arg(long, value_name = "SIZE", value_parser = parse::retain_bytes)]
     pub rate: Option<u64>,
     #[command(flatten)]
@@ -74,7 +75,8 @@ pub struct BackupCreateArgs {
 /// Rules for the backups of a folder: afterwards, those that no rule keeps are removed. Without a rule all stay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct KeepArgs {
-    /// Keep the newest N backups. Backups that no --keep option selects are deleted, unless you have renamed them
+    /// Keep the newest N backups in the folder. Older backups are deleted, unless another option such as --keep-daily
+    /// keeps them. Backups that you have renamed are never deleted
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroUsize>,
     /// Keep one backup per hour (UTC), for the last N hours that have a backup
@@ -93,13 +95,14 @@ pub struct KeepArgs {
 
 /// Copies the messages of one room from a backup into a new room of the running cluster
 ///
-/// Use it to recover messages that were deleted by mistake. The backup is verified first. The new room gets the
-/// messages in their original order, with their headers and files, under new sequence numbers. You become their author;
-/// the headers unibus-restored-user, -time and -from record the original author, time and position.
+/// Use this command to recover messages that were deleted by mistake. The backup is verified first. The new room gets
+/// the messages in their original order, with their headers and files, under new sequence numbers. The copies are
+/// published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
+/// record the original author, time and position.
 ///
-/// Members, retention, consumers and messages with a time to live are not copied. An encrypted room must still exist,
-/// and this device must be able to decrypt all of its messages. If the command is interrupted, run it again within a
-/// day: nothing is stored twice.
+/// The room's members, retention settings and consumers are not copied, nor are messages that have a time to live. If
+/// the original room is encrypted, it must still exist in the cluster, and this device must be able to decrypt all of
+/// its messages. If the command is interrupted, run it again within a day to continue without creating duplicates.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -112,7 +115,7 @@ pub struct BackupExtractArgs {
     pub dir: PathBuf,
     /// Subject of the room in the backup
     pub room: Subject,
-    /// Subject of the new room, which this command creates
+    /// Name of the new room, which this command creates
     #[arg(long = "as", value_name = "ROOM")]
     pub new_room: Subject,
     /// Name of the backup, as shown by `backup list`; by default the newest

@@ -34,7 +34,7 @@ pub enum BenchCommand {
 /// Options that all benchmarks share.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchCommon {
-    /// Use this room instead of new ones named `bench.<time>`
+    /// Run the benchmark in this room; by default it creates new rooms named `bench.<time>`
     #[arg(long, value_name = "SUBJECT")]
     pub room: Option<Subject>,
 
@@ -46,11 +46,13 @@ pub struct BenchCommon {
 /// The earlier run that a benchmark is compared with.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchEarlier {
-    /// Compare with the --json output of an earlier run, and exit with 1 if a result got worse
+    /// Compare the results with an earlier run whose --json output was saved in this file, and exit with code 1 if a
+    /// result is worse by more than --tolerance
     #[arg(long, value_name = "FILE")]
     pub compare: Option<PathBuf>,
 
-    /// Percentage by which a result may be worse before --compare fails
+    /// Percentage by which a result may be worse than in the earlier run given with --compare, before the command
+    /// reports a regression
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub tolerance: u32,
 }
@@ -97,8 +99,9 @@ pub struct BenchLoad {
 
 /// Measures publish throughput and the latency of each message
 ///
-/// Each publisher keeps --in-flight messages in flight and sends the next one when an acknowledgement arrives (a closed
-/// loop), so the latencies depend on --in-flight. To measure latency at a fixed load, use --rate or `bench latency`.
+/// Each publisher sends messages until the number given by --in-flight are unacknowledged, and then sends one more for
+/// each acknowledgement that arrives. The measured latencies therefore depend on --in-flight. To measure latency at a
+/// fixed load, use --rate or `bench latency`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -108,11 +111,11 @@ pub struct BenchLoad {
     after_help = "Next: unibusctl bench latency"
 )]
 pub struct BenchPublishArgs {
-    /// Number of concurrent publishers, each with its own producer id
+    /// Number of independent publishers that run concurrently
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
-    /// Messages in flight per publisher
+    /// Maximum number of messages that each publisher has sent and that are not yet acknowledged
     #[arg(long, value_name = "MESSAGES", default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..=PRODUCER_WINDOW as i64))]
     pub in_flight: u32,
 
@@ -120,7 +123,7 @@ pub struct BenchPublishArgs {
     #[arg(long, value_name = "N/s", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
-    /// Measure this total number of messages instead of running for the time given by --for
+    /// Stop after measuring this many messages in total, instead of after the time given by --for
     #[arg(long, value_name = "MESSAGES", conflicts_with_all = ["duration", "rate"], value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 
@@ -132,7 +135,8 @@ pub struct BenchPublishArgs {
 /// Measures the time until a message is stored, at a steady rate
 ///
 /// Messages are sent on a fixed schedule, whether or not earlier ones have been acknowledged. Latency is measured from
-/// each message's scheduled send time, so a stall shows in every message that it delayed.
+/// the time at which each message was scheduled to be sent, so if the cluster stalls, the waiting time counts towards
+/// the latency of every delayed message.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -145,7 +149,7 @@ pub struct BenchLatencyArgs {
     #[arg(long, value_name = "N/s", default_value = "1000", value_parser = parse::rate)]
     pub rate: NonZeroU32,
 
-    /// Number of publishers, used round-robin
+    /// Number of publishers; they take turns sending the messages
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
@@ -156,8 +160,9 @@ pub struct BenchLatencyArgs {
 
 /// Measures the latency from a publisher to a subscriber on another node
 ///
-/// The publisher connects to the node that leads the room's shard, and the subscribers connect to other nodes. Up to 48
-/// subscribers per node get their own connection. Latency is measured from each message's scheduled send time.
+/// The publisher connects to the node that is the Raft leader for the room, and the subscribers connect to other nodes.
+/// On each node, up to 48 subscribers get a connection of their own, and any further subscribers share connections.
+/// Latency is measured from each message's scheduled send time.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -174,7 +179,7 @@ pub struct BenchE2eArgs {
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = stamped_size)]
     pub size: usize,
 
-    /// Number of publishers, used round-robin
+    /// Number of publishers; they take turns sending the messages
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
@@ -189,8 +194,8 @@ pub struct BenchE2eArgs {
 
 /// Measures the rate at which a room's history is read
 ///
-/// Fills a new room with --count messages, then reads all of them. With --room, it reads an existing room and publishes
-/// nothing.
+/// The benchmark publishes the number of messages given by --count to a new room, and then reads all of them. With
+/// --room, it reads an existing room and publishes nothing.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -208,7 +213,8 @@ pub struct BenchReplayArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 1_000_000, conflicts_with = "room", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: u64,
 
-    /// Number of concurrent subscribers; up to 48 per node get their own connection
+    /// Number of concurrent subscribers. On each node, up to 48 subscribers get a connection of their own, and any
+    /// further subscribers share connections
     #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub subscribers: u32,
 
@@ -219,9 +225,12 @@ pub struct BenchReplayArgs {
 
 /// Measures how many deliveries per second reach the subscribers of a room
 ///
-/// The subscribers are spread over the nodes, and up to 48 per node get their own connection. The publishers run as
-/// fast as they can, but stay at most --ahead messages ahead of the slowest subscriber. The measured rate is therefore
-/// sustainable, and every subscriber has received every message at the end.
+/// The subscribers are spread over the nodes. On each node, up to 48 subscribers get a connection of their own, and any
+/// further subscribers share connections.
+///
+/// The publishers send as fast as they can, but wait whenever the slowest subscriber falls behind by the number of
+/// messages given by --ahead. The measured rate is therefore sustainable, and every subscriber has received every
+/// message at the end.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -242,7 +251,7 @@ pub struct BenchFanoutArgs {
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
-    /// Messages in flight per publisher
+    /// Maximum number of messages that each publisher has sent and that are not yet acknowledged
     #[arg(long, value_name = "MESSAGES", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=PRODUCER_WINDOW as i64))]
     pub in_flight: u32,
 

@@ -7,8 +7,8 @@ use super::bench::body_size;
 
 /// Measures the throughput of publishing over HTTP through `unibusctl gate`
 ///
-/// Each connection stays open and posts its next message when the previous response arrives, as curl does with many
-/// URLs. `bench publish` measures the same cluster without the gate.
+/// Each HTTP connection is kept alive and posts one message at a time, waiting for the response before it posts the
+/// next. To compare with publishing directly, without the HTTP gateway, run `bench publish`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -22,11 +22,11 @@ pub struct BenchGateArgs {
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7480")]
     pub url: String,
 
-    /// The file with a token that may publish to `bench.>`
+    /// File that contains an access token from `unibusctl gate token`; the token must allow publishing to `bench.>`
     #[arg(long, value_name = "FILE")]
     pub token_file: PathBuf,
 
-    /// Open connections, each with one message in flight
+    /// Number of concurrent HTTP connections; each posts one message at a time
     #[arg(long, value_name = "CONNECTIONS", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub connections: u32,
 

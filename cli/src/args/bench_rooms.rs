@@ -4,9 +4,9 @@ use super::BenchEarlier;
 
 /// Measures the rate at which rooms are created
 ///
-/// The benchmark first adds --users users, then creates --rooms rooms, and reports the rate of each step. It keeps
-/// --parallel requests in flight. A room counts as created once it is fsynced on a majority of the nodes and can be
-/// read.
+/// The benchmark first adds users (--users), then creates rooms (--rooms), and reports the rate of each step.
+/// --parallel sets the number of concurrent requests. A room counts as created once it is fsynced on a majority of the
+/// nodes and can be read.
 ///
 /// The users and rooms are not removed afterwards, so use a test cluster.
 #[derive(Clone, Debug, clap::Args)]
@@ -26,7 +26,7 @@ pub struct BenchRoomsArgs {
     #[arg(long, value_name = "USERS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
     pub users: u64,
 
-    /// Requests in flight
+    /// Number of concurrent requests
     #[arg(long, value_name = "REQUESTS", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub parallel: u32,
 

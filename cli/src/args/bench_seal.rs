@@ -4,11 +4,14 @@ use super::BenchEarlier;
 
 /// Measures encrypted rooms: encryption, decryption, and sending a new key to many devices
 ///
-/// Creates a room whose other members have --devices devices in total. It then measures four things: the first message,
-/// which sends the room key to every device; 500 messages sent one at a time; the first message after a key rotation;
-/// and publishing and reading --messages messages.
+/// The benchmark creates an encrypted room and adds test users, who together have the number of devices given by
+/// --devices. It then measures four things: the time to publish the first message, which includes sending the
+/// encryption key to every device; the latency of 500 messages sent one at a time; the time to publish the first
+/// message after a key rotation; and the throughput of publishing and reading the number of messages given by
+/// --messages.
 ///
-/// CPU times cover this program only. The users and the room are not removed afterwards, so use a test cluster.
+/// The reported CPU times are those of unibusctl, not of the nodes. The test users and the test room are not removed
+/// afterwards, so use a test cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -18,7 +21,8 @@ use super::BenchEarlier;
     after_help = "Next: unibusctl bench publish"
 )]
 pub struct BenchSealArgs {
-    /// Total number of devices of the other members; each member gets up to 100
+    /// Number of devices to which the room's encryption key is sent. The benchmark adds one test user to the room for
+    /// every 100 devices
     #[arg(long, value_name = "DEVICES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub devices: u64,
 

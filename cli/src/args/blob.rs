@@ -13,7 +13,8 @@ pub enum BlobCommand {
     /// Stores a file of any size in a room, and prints its id
     ///
     /// The file is encrypted on this machine with a new key, and everyone who can read the room receives that key. The
-    /// room's retention limits apply to the file; each 256 KiB of it counts as one message.
+    /// room's retention limits also apply to files. The file is stored in parts of 256 KiB, and each part counts as one
+    /// message towards those limits.
     #[command(
         before_help = "Examples:
   unibusctl blob put team.secrets report.pdf
@@ -42,8 +43,9 @@ pub enum BlobCommand {
         /// Id of the file, as `blob put` and `sub` print it
         #[arg(value_name = "ID", value_parser = parse::message_place)]
         id: MessagePlace,
-        /// Output file; by default the stored name, in the current directory. `-` writes to standard output; in that
-        /// case check the exit code, because the file's hash is verified only at the end
+        /// Path to write the file to. By default the file is saved in the current directory, under the name it was
+        /// uploaded with. Give `-` to write to standard output; in that case check the exit code, because the file's
+        /// hash can be verified only after all data has been written
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },

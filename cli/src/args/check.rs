@@ -8,17 +8,18 @@ use unibus_proto::subject::Subject;
 
 use crate::parse::{self, Bounds};
 
-/// Tests the whole client path: sign in, publish, receive
+/// Tests that the cluster works by signing in, publishing and receiving messages
 ///
-/// Connects, signs in, publishes messages to a temporary room (`check.<device>`), reads them back, and prints the
-/// latency of each step. The room used by `--encrypted` is kept, but hidden from `room list`. Exit codes follow Nagios:
-/// 0 ok, 1 warning, 2 critical, 3 unknown.
+/// The command connects to the cluster, signs in, publishes test messages to a temporary room named `check.<device>`,
+/// reads them back, and prints the latency of each step. With `--encrypted`, the test room is not removed afterwards,
+/// but `room list` hides it. Exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
 ///
-/// `check room`, `check consumer`, `check node` and `check cert` each check a single object and publish nothing. They
-/// have the same exit codes, and print one line with performance data.
+/// The subcommands `check room`, `check consumer`, `check node` and `check cert` are for monitoring systems, and
+/// publish no messages. Like a Nagios plugin, each prints one line with the status and the measured values, and exits
+/// with 0 (ok), 1 (warning), 2 (critical) or 3 (unknown).
 ///
-/// With --loop, the check keeps publishing and receiving while you stop and start nodes. It reports lost messages,
-/// duplicates, and the longest time without an acknowledgement.
+/// With --loop, the check publishes and receives continuously, so that you can test failover by stopping and starting
+/// nodes while it runs. It reports lost messages, duplicates, and the longest time without an acknowledgement.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -38,12 +39,14 @@ pub struct CheckArgs {
     #[arg(long)]
     pub encrypted: bool,
 
-    /// Exit with 1 (warning) if the slowest message takes longer than this [default: 1s]. With --loop it applies to the
-    /// longest time without an acknowledgement [default: 3s]
+    /// Exit with code 1 (warning) if any test message takes longer than this to be published and received [default:
+    /// 1s]. With --loop, the limit applies instead to the longest period in which no publish was acknowledged [default:
+    /// 3s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub warn: Option<Duration>,
 
-    /// Like --warn, but exit with 2 (critical)
+    /// Exit with code 2 (critical) if any test message takes longer than this to be published and received. With
+    /// --loop, the limit applies instead to the longest period in which no publish was acknowledged
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse::positive_duration)]
     pub critical: Duration,
 
@@ -51,11 +54,11 @@ pub struct CheckArgs {
     #[arg(long = "loop", conflicts_with = "count")]
     pub repeat: bool,
 
-    /// Interval between messages, with --loop
+    /// Time between two test messages (requires --loop)
     #[arg(long, value_name = "DURATION", default_value = "200ms", requires = "repeat", value_parser = parse::positive_duration)]
     pub every: Duration,
 
-    /// Total duration, with --loop
+    /// Stop the test after this time (requires --loop)
     #[arg(long = "for", value_name = "DURATION", requires = "repeat", value_parser = parse::positive_duration)]
     pub duration: Option<Duration>,
 
@@ -69,7 +72,8 @@ pub struct CheckArgs {
 pub enum Probe {
     /// Checks when a room got its last message
     ///
-    /// Exit codes follow Nagios. Give one threshold for critical, or two as WARNING,CRITICAL.
+    /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. Give --silent-for
+    /// either one duration, which is the critical threshold, or a warning and a critical threshold, such as `25h,50h`.
     #[command(
         before_help = "Examples:
   unibusctl check room ops.backup --silent-for 26h
@@ -79,14 +83,17 @@ pub enum Probe {
     Room {
         /// The room
         subject: Subject,
-        /// Maximum time since the last message
+        /// Report a warning or a critical result if the room has received no message for longer than this, such as
+        /// `25h,50h`. A single value is the critical threshold
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::positive_duration))]
         silent_for: Bounds<Duration>,
     },
     /// Checks the backlog of a consumer
     ///
-    /// Exit codes follow Nagios. Each option takes one threshold for critical, or two as WARNING,CRITICAL. Without
-    /// thresholds it only checks that the consumer exists. Admins can check the consumers of all users.
+    /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. The options
+    /// --waiting, --oldest and --dead each take either one value, which is the critical threshold, or a warning and a
+    /// critical threshold, such as `100,1000`. Without these options, the command only checks that the consumer exists.
+    /// Admins can check the consumers of all users.
     #[command(
         before_help = "Examples:
   unibusctl check consumer ops.jobs workers --waiting 1000
@@ -98,16 +105,19 @@ pub enum Probe {
         subject: Subject,
         /// The consumer
         name: ConsumerName,
-        /// Owner of the consumer; by default you, or else the only user with a consumer of that name
+        /// Check the consumer that belongs to this user. Different users can have consumers with the same name. Without
+        /// this option, your own consumer is checked; if you have none with that name and exactly one other user does,
+        /// that user's consumer is checked
         #[arg(long, value_name = "HANDLE")]
         user: Option<Handle>,
-        /// Maximum number of messages waiting for a worker, retries included
+        /// Report a warning or a critical result if more than this many messages are waiting to be delivered to a
+        /// worker, including messages that wait for a retry
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         waiting: Option<Bounds<u64>>,
-        /// Maximum age of the oldest unacknowledged message
+        /// Report a warning or a critical result if the oldest unacknowledged message is older than this
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::duration))]
         oldest: Option<Bounds<Duration>>,
-        /// Maximum number of dead letters
+        /// Report a warning or a critical result if the consumer has more than this many dead letters
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         dead: Option<Bounds<u64>>,
     },
@@ -128,7 +138,7 @@ pub enum Probe {
     },
     /// Checks how soon the nodes' certificates expire
     ///
-    /// Exit codes follow Nagios.
+    /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin.
     #[command(
         before_help = "Examples:
   unibusctl check cert
@@ -137,7 +147,7 @@ pub enum Probe {
                       plan`"
     )]
     Cert {
-        /// Minimum number of days until expiry
+        /// Report a warning or a critical result if a certificate expires in fewer than this many days
         #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::bounds_of(parse::number))]
         days: Bounds<u64>,
     },

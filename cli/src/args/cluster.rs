@@ -7,8 +7,8 @@ use crate::parse;
 
 /// Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
 ///
-/// Problems are listed first. Without --wait, the exit code only says whether a node answered; use `check` to test
-/// whether the cluster works.
+/// Any problems are listed at the top of the output. Without --wait, the exit code is 0 as long as a node answers, even
+/// if the cluster has problems. To test whether the cluster works, use `unibusctl check`.
 ///
 /// The columns `applied` and `lag` count log entries, summed over all Raft groups. The column `leads` is the number of
 /// groups that the node leads. When the output is piped, each node is one line of tab-separated fields, and the summary
@@ -25,7 +25,8 @@ use crate::parse;
 pub struct StatusArgs {
     /// Wait up to --timeout until all nodes are ready and the cluster reports no problems
     ///
-    /// On a timeout the exit code is 5, and the error says what is still wrong.
+    /// If the cluster is still not healthy when --timeout expires, the command reports the remaining problems and exits
+    /// with code 5.
     #[arg(long, conflicts_with = "watch")]
     pub wait: bool,
     /// Refresh the status until Ctrl-C
@@ -58,8 +59,9 @@ pub enum CertCommand {
 /// Renews the nodes' certificates, one node at a time and without a restart
 ///
 /// Run it on the machine that has the folder written by `unibus-node plan`, because the certificate authorities are in
-/// that folder. The nodes keep their keys, and open connections are not interrupted. To replace the authorities
-/// themselves, run it after each step of `unibus-node plan --renew`.
+/// that folder. The nodes keep their keys, and open connections are not interrupted. If you are replacing the
+/// certificate authorities themselves with `unibus-node plan --renew`, run this command after each step of that
+/// procedure.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -71,7 +73,7 @@ pub struct CertRotateArgs {
     /// Nodes whose certificates to renew; by default all
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
-    /// The folder that `unibus-node plan` wrote
+    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
     #[arg(long, value_name = "DIR", default_value = "plan")]
     pub plan: PathBuf,
 }

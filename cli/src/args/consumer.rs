@@ -14,9 +14,12 @@ use crate::place::{self, Place};
 pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
-    /// A consumer belongs to the user who creates it. With a filter, a consumer is created in each matching room.
-    /// Settings that you omit keep their values. On an existing consumer, `--from SEQ` changes the position: delivery
-    /// continues at that sequence, and earlier messages that were delivered but not acknowledged stay pending.
+    /// A consumer is a durable work queue on a room's messages, and belongs to the user who creates it. If you give a
+    /// wildcard filter instead of one room, a consumer is created in each matching room.
+    ///
+    /// If the consumer already exists, the settings that you omit keep their values. `--from SEQ` makes an existing
+    /// consumer continue at that sequence number. Earlier messages that were delivered but not acknowledged still have
+    /// to be acknowledged.
     #[command(
         before_help = "Examples:
   unibusctl consumer put jobs.in workers --from earliest
@@ -29,33 +32,33 @@ pub enum ConsumerCommand {
     Put(ConsumerPutArgs),
     /// Lists your consumers and their backlogs
     ///
-    /// `backlog` counts messages that have not been delivered yet. `unacked` counts messages that a worker is
-    /// processing or that are waiting for a retry. `dead` counts dead letters. `oldest` is the age of the oldest
-    /// unacknowledged message.
+    /// In the output, the column `backlog` counts messages that have not been delivered yet. `unacked` counts messages
+    /// that a worker is processing or that are waiting for a retry. `dead` counts dead letters. `oldest` is the age of
+    /// the oldest unacknowledged message.
     #[command(
         before_help = "Examples:\n  unibusctl consumer list jobs.in\n  unibusctl consumer list 'jobs.>' --json",
         after_help = "Next: unibusctl consume SUBJECT NAME"
     )]
     List {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
     },
     /// Delivers dead letters again
     ///
-    /// A message becomes a dead letter when it has been delivered --deliveries-max times without being acknowledged.
-    /// Dead letters stay in the room.
+    /// A message becomes a dead letter when it reaches the consumer's delivery limit (`consumer put --deliveries-max`)
+    /// without being acknowledged. The consumer then stops delivering the message, but the message stays in the room.
     #[command(
         before_help = "Examples:\n  unibusctl consumer retry jobs.in workers\n  unibusctl consumer retry jobs.in workers 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Retry {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the messages; by default all dead letters
+        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
     },
@@ -72,12 +75,13 @@ pub enum ConsumerCommand {
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Reset {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// The new position: a sequence number, a time (as for `sub --since`), `earliest` or `latest`
+        /// Position at which delivery restarts: a sequence number, a time such as `14:00` or `15m` (15 minutes ago),
+        /// `earliest` (the oldest stored message) or `latest` (new messages only)
         #[arg(long, value_name = "SEQ|TIME|earliest|latest", value_parser = place::any)]
         to: Place,
     },
@@ -87,7 +91,7 @@ pub enum ConsumerCommand {
         after_help = "Next: unibusctl consumer resume SUBJECT NAME"
     )]
     Pause {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
@@ -99,7 +103,7 @@ pub enum ConsumerCommand {
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Resume {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
@@ -114,13 +118,13 @@ pub enum ConsumerCommand {
         after_help = "Next: unibusctl consumer dead show SUBJECT NAME SEQ"
     )]
     Dead(DeadCommand),
-    /// Removes a consumer and its position; the messages stay
+    /// Removes a consumer and its saved read position; the room's messages are not deleted
     #[command(
         before_help = "Examples:\n  unibusctl consumer remove jobs.in workers\n  unibusctl consumer remove 'jobs.>' workers",
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Remove {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
@@ -137,7 +141,7 @@ pub enum DeadCommand {
         after_help = "Next: unibusctl consumer dead show SUBJECT NAME SEQ"
     )]
     List {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
@@ -166,19 +170,20 @@ pub enum DeadCommand {
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Retry {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the messages; by default all dead letters
+        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
     },
     /// Copies dead letters to another room, and removes them from the consumer
     ///
-    /// Each copy has headers starting with `unibus-moved-` that give the original position, author and time, and the
-    /// reason for the failure. The originals stay in their room. If the command is interrupted, run it again.
+    /// Each copied message gets headers whose names start with `unibus-moved-`. They record the original message's
+    /// position, author and time, and why its processing failed. The original messages stay in their room. If the
+    /// command is interrupted, run it again.
     #[command(
         before_help = "Examples:
   unibusctl consumer dead move jobs.in workers --to failed.jobs
@@ -187,12 +192,12 @@ pub enum DeadCommand {
         after_help = "Next: unibusctl sub ROOM --from earliest --until-end"
     )]
     Move {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the messages; by default all dead letters
+        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
         /// The destination room
@@ -208,7 +213,7 @@ pub enum DeadCommand {
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Drop {
-        /// The room, or a filter
+        /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
         /// The consumer
@@ -225,7 +230,7 @@ pub enum DeadCommand {
 /// A consumer and its settings.
 #[derive(Debug, clap::Args)]
 pub struct ConsumerPutArgs {
-    /// The room, or a filter
+    /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
     #[arg(value_name = "SUBJECT|FILTER")]
     pub rooms: SubjectFilter,
     /// The consumer's name: 1 to 64 characters from a-z 0-9 . _ -
@@ -233,7 +238,8 @@ pub struct ConsumerPutArgs {
 
     /// Start position of a new consumer: `earliest`, `latest` or a sequence number [default: latest]
     ///
-    /// A sequence number also moves an existing consumer; `earliest` and `latest` do not.
+    /// If the consumer already exists, a sequence number makes it continue at that message, whereas `earliest` and
+    /// `latest` leave its position unchanged.
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
@@ -247,40 +253,44 @@ pub struct ConsumerPutArgs {
 
     /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
     ///
-    /// Messages waiting for a retry do not count. However, once 1,024 messages are waiting for a retry, no new messages
-    /// are delivered.
+    /// Failed messages that are waiting for a retry do not count towards --unacked-max. They have a separate limit:
+    /// while 1,024 messages are waiting for a retry, the consumer delivers no new messages.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub unacked_max: Option<u32>,
 
-    /// Delay before a failed message is delivered again; it doubles after each failure [default: 1s]
+    /// Delay before a failed message is delivered again; the delay doubles after each failure [default: 1s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub retry: Option<Duration>,
 
-    /// Deliver messages that have the same value in this header one at a time, in order
+    /// Name of the header to use as an ordering key: messages that have the same value in this header are delivered one
+    /// at a time, in order
     ///
-    /// Messages with different values, or without the header, are processed in parallel. Set the header with `pub -H
-    /// NAME:VALUE`; headers are never encrypted. This option cannot be changed after the consumer is created.
+    /// Messages that have different values in the header named by --key, or that lack the header, are processed in
+    /// parallel. Publishers set the header with `pub -H NAME:VALUE`; headers are never encrypted. --key cannot be
+    /// changed after the consumer is created.
     #[arg(long, value_name = "HEADER")]
     pub key: Option<String>,
 }
 
 /// Runs a worker that processes a consumer's messages, each at least once
 ///
-/// Without a command, the worker prints the messages like `sub`. It acknowledges a message once it is written or, if
-/// the output is a pipe, once the next program has read it.
+/// If you give no COMMAND to run, the worker prints each message to standard output, as `unibusctl sub` does, and then
+/// acknowledges the message. If standard output is a pipe, the worker acknowledges a message only after the program at
+/// the other end has read it.
 ///
-/// With a command, the worker runs the command for one message at a time. The command gets the body on standard input,
-/// and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES. Exit code 0
-/// acknowledges the message; after any other exit code it is delivered again later. For a file stored with `blob put`,
-/// standard input is the file's content and UNIBUS_FILE is its name.
+/// If you give a COMMAND, the worker runs it once for each message, one message at a time. The command gets the body on
+/// standard input, and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES.
+/// Exit code 0 acknowledges the message; after any other exit code, the message is delivered again later. If the
+/// message is a file uploaded with `blob put`, the command gets the file's content on standard input and the file's
+/// name in UNIBUS_FILE.
 ///
 /// You can run any number of workers, on any machines. Each message goes to one worker, and is delivered to another if
 /// that worker dies. On Ctrl-C or SIGTERM, the worker waits for the running command, acknowledges its message, and
 /// exits.
 ///
-/// With a filter, the worker serves the matching rooms in turn and keeps the order within each room. A room created
-/// while the worker runs is picked up within seconds, from its first message. `consumer list` with the same filter
-/// shows the backlog of each room.
+/// If you give a wildcard filter such as `jobs.>`, the worker takes messages from all matching rooms in turn, and
+/// processes each room's messages in order. If a matching room is created later, the worker notices within seconds and
+/// starts at that room's first message. To see the backlog of each room, run `consumer list` with the same filter.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -291,7 +301,7 @@ pub struct ConsumerPutArgs {
     after_help = "Next: unibusctl consumer list SUBJECT"
 )]
 pub struct ConsumeArgs {
-    /// The room, or a filter
+    /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
     #[arg(value_name = "SUBJECT|FILTER")]
     pub rooms: SubjectFilter,
     /// The consumer's name, as given to `consumer put`
@@ -303,8 +313,9 @@ pub struct ConsumeArgs {
 
     /// Exit when no message is ready for delivery
     ///
-    /// The exit code is 3 if some messages are waiting for a retry, are held by other workers, or are dead letters;
-    /// their number is printed.
+    /// If unfinished messages remain when --until-empty ends the worker, it prints how many there are and exits with
+    /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, or is a dead
+    /// letter.
     #[arg(long)]
     pub until_empty: bool,
 
@@ -312,7 +323,8 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 
-    /// Write only the bodies, or the content of files
+    /// Print only the body of each message, without metadata. For a file uploaded with `blob put`, print the file's
+    /// content
     #[arg(long, conflicts_with = "command")]
     pub raw: bool,
 }

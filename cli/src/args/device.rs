@@ -17,8 +17,9 @@ pub enum IdentityCommand {
     /// Protects an identity file with a passphrase
     ///
     /// The passphrase is read from the terminal or, if there is no terminal, from the first line of standard input.
-    /// Afterwards, every command that signs in needs the passphrase. It can be typed at a prompt, or read from the file
-    /// named by UNIBUS_PASSPHRASE_FILE or from the systemd credential unibus-passphrase.
+    /// Afterwards, every command that signs in with this identity file needs the passphrase. You can type it at a
+    /// prompt, put it in a file named by the environment variable UNIBUS_PASSPHRASE_FILE, or provide it as the systemd
+    /// credential `unibus-passphrase`.
     #[command(
         before_help = "Examples:\n  unibusctl identity seal alice.identity",
         after_help = "Next: unibusctl whoami"
@@ -40,8 +41,9 @@ pub enum IdentityCommand {
 
 /// Creates an identity: a secret key file, and a public key file to give to an admin
 ///
-/// Writes HANDLE.identity (mode 0600; keep it safe, because it cannot be recovered) and HANDLE.pub (for `user add
-/// --key`). Existing files are never overwritten. Nothing leaves this machine.
+/// The command writes two files. HANDLE.identity (mode 0600) holds the secret keys: keep it safe, because it cannot be
+/// recovered. HANDLE.pub holds the public key, which an admin needs for `user add --key`. Existing files are never
+/// overwritten, and nothing is sent over the network.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -53,10 +55,11 @@ pub enum IdentityCommand {
 pub struct IdentityNewArgs {
     /// The user's name: 1 to 64 characters from a-z 0-9 . _ -, starting with a letter or digit
     pub handle: Handle,
-    /// Directory for the two files
+    /// Directory in which to write HANDLE.identity and HANDLE.pub
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
-    /// Import the Ed25519 signing key from an existing JSON identity file with hexadecimal keys
+    /// Import the Ed25519 signing key from this file instead of generating a new one. The file must be a JSON identity
+    /// file in which the keys are written in hexadecimal
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
     #[allow(missing_docs)]
@@ -70,10 +73,11 @@ pub struct AboutArgs {
     /// Whether a person, a service or an agent uses the device
     #[arg(long, value_enum, default_value_t = IdentityKind::Person)]
     pub kind: IdentityKind,
-    /// User who is responsible for an agent
+    /// The user who is responsible for the agent; required with `--kind agent`
     #[arg(long, value_name = "USER", required_if_eq("kind", "agent"))]
     pub owner: Option<Handle>,
-    /// Lifetime of the device, such as 90d, after which it cannot sign in; by default it never expires
+    /// Time after which the new identity file can no longer be used to sign in, such as 90d; by default it never
+    /// expires
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub expires: Option<Duration>,
 }
@@ -108,13 +112,14 @@ pub enum DeviceCommand {
         after_help = "Next: unibusctl device add --out FILE"
     )]
     List {
-        /// The user; by default you
+        /// The user whose devices to list; by default your own devices are listed
         user: Option<Handle>,
     },
     /// Creates an additional device, so that another machine can sign in as you
     ///
-    /// Writes the new device's identity file (mode 0600). The device signs in as you but does not hold your user key,
-    /// so it cannot add or revoke devices. If it is lost, you only need to revoke that device.
+    /// The command writes an identity file (mode 0600) with which another machine can sign in as you. Unlike your
+    /// original identity file, the new file does not contain the key that is needed to add or revoke devices. If the
+    /// new file is lost, you only need to revoke that one device.
     #[command(
         before_help = "Examples:
   unibusctl device add --out laptop.identity
@@ -132,9 +137,9 @@ pub enum DeviceCommand {
     },
     /// Marks a user's key as verified, using a device id that the user gave you
     ///
-    /// Ask the user for the id directly: `unibusctl whoami` prints it on their machine. From then on, this device
-    /// accepts only the verified key when it encrypts for the user or adds them to a room. Without verification, it
-    /// trusts the first key that it sees.
+    /// Ask the user directly for their device id, which `unibusctl whoami` prints on their machine. After you verify
+    /// the id, your device accepts only that user's verified key when it encrypts messages for the user or adds the
+    /// user to a room. Without verification, your device trusts the first key that it sees for the user.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31
@@ -142,11 +147,11 @@ pub enum DeviceCommand {
         after_help = "Next: unibusctl device list USER"
     )]
     Verify {
-        /// The device's id, all 32 digits
+        /// The full id of the device (32 hexadecimal digits), as printed by `unibusctl whoami` on that device
         #[arg(value_name = "ID")]
         device: DeviceId,
-        /// The user who owns the device; by default it is looked up among you and the users who share an encrypted room
-        /// with you
+        /// The user who owns the device; if omitted, the command searches your own devices and those of the users who
+        /// share an encrypted room with you
         user: Option<Handle>,
     },
     /// Permanently disables a device that you no longer use

@@ -7,12 +7,15 @@ use unibus_proto::subject::SubjectFilter;
 
 use crate::parse;
 
-/// Serves HTTP to programs without an SDK: curl, webhooks, scripts
+/// Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
 ///
-/// The gate is an HTTP gateway. It signs in with the profile's device, so it can read and write encrypted rooms, which
-/// stay unreadable to the nodes. Programs authenticate with a token from `gate token`. The configuration file stores
-/// only each token's hash, and changes to tokens apply within seconds. By default the gate listens on loopback; any
-/// other address requires TLS.
+/// The gate is an HTTP gateway for programs that do not use an SDK. It signs in to the cluster with the identity of the
+/// current profile. The gate encrypts and decrypts messages itself, so HTTP clients can use encrypted rooms while the
+/// cluster's nodes still cannot read them.
+///
+/// HTTP clients authenticate with an access token created by `gate token`. The gate's configuration file stores only
+/// the hash of each token, and changes to the tokens in that file apply within seconds. By default the gate listens on
+/// the loopback address; any other address requires TLS.
 ///
 /// POST /rooms/SUBJECT publishes a message. If the request has an Idempotency-Key header, repeating it within a day
 /// stores the message only once. GET reads a range of messages, waits for new ones, or streams the room as server-sent
@@ -48,13 +51,13 @@ pub enum GateCommand {
         after_help = "Next: unibusctl gate --config FILE"
     )]
     Token {
-        /// A name for the token, such as `ci`; it is attached to every message posted with the token
+        /// A name for the token, such as `ci`; this name is attached to every message that is published with the token
         #[arg(value_parser = parse::profile_name)]
         name: String,
-        /// Filter for the rooms that the token may publish to; may be repeated
+        /// Allow the token to publish to the rooms that match this filter, such as `ci.>`; may be repeated
         #[arg(long, value_name = "FILTER")]
         publish: Vec<SubjectFilter>,
-        /// Filter for the rooms that the token may read; may be repeated
+        /// Allow the token to read the rooms that match this filter, such as `ci.>`; may be repeated
         #[arg(long, value_name = "FILTER")]
         subscribe: Vec<SubjectFilter>,
     },

@@ -9,7 +9,7 @@ use unibus_proto::v1::Right;
 /// Commands of `grant`.
 #[derive(Debug, Subcommand)]
 pub enum GrantCommand {
-    /// Grants rights on all plaintext rooms that match a filter, including rooms created later
+    /// Grants rights on all unencrypted rooms whose names match a filter, including rooms created later
     ///
     /// Granting a right again changes nothing. A grant gives no access to encrypted rooms: only their members can read
     /// them.
@@ -20,10 +20,11 @@ pub enum GrantCommand {
         after_help = "Next: unibusctl auth can-i --as USER publish SUBJECT"
     )]
     Add(GrantArgs),
-    /// Revokes rights that were granted on exactly this filter
+    /// Revokes rights that were given with `grant add`; the filter must be exactly the one used in the grant
     ///
-    /// Open streams that depend on these rights are closed. The command returns once every node enforces the change. If
-    /// some nodes do not confirm, it names them and exits with 3.
+    /// Open streams, such as subscriptions, that depend on the revoked rights are closed. The command waits until every
+    /// node has confirmed the change. If some nodes do not confirm, the command lists those nodes and exits with code
+    /// 3.
     #[command(
         before_help = "Examples:\n  unibusctl grant remove alice publish 'agent.*.in'",
         after_help = "Next: unibusctl grant list"
@@ -35,7 +36,7 @@ pub enum GrantCommand {
         after_help = "Next: unibusctl grant add USER publish FILTER"
     )]
     List {
-        /// Grantee: a user, @member or @admin
+        /// List only the grants given to this user, or to the role @member or @admin
         #[arg(value_name = "USER|@ROLE")]
         principal: Option<Principal>,
     },
@@ -44,13 +45,14 @@ pub enum GrantCommand {
 /// A grant to add or remove.
 #[derive(Debug, clap::Args)]
 pub struct GrantArgs {
-    /// Grantee: a user, or @member or @admin for everybody with that role
+    /// The user to whom the grant applies, or @member or @admin for all users with that cluster role
     #[arg(value_name = "USER|@ROLE")]
     pub principal: Principal,
     /// Rights, separated by commas
     #[arg(value_enum, value_delimiter = ',', value_name = "RIGHTS", required = true, num_args = 1)]
     pub rights: Vec<RightArg>,
-    /// Subject filter for the rooms: `*` matches one dot-separated token, and a final `>` matches one or more
+    /// Filter for the names of the rooms that the grant covers: `*` matches one dot-separated part, as in `ops.*`, and
+    /// a final `>` matches one or more parts, as in `ops.>`
     pub filter: SubjectFilter,
 }
 
@@ -63,9 +65,9 @@ pub enum RightArg {
     Subscribe,
     /// Create rooms
     Create,
-    /// Change the rooms' members and policy (cannot be granted to a role)
+    /// Change the rooms' members and settings (only for individual users, not for @member or @admin)
     Manage,
-    /// Back up the whole cluster (needs the filter '>'; cannot be granted to a role)
+    /// Back up the whole cluster (only for individual users, and only with the filter '>', which matches all rooms)
     Backup,
 }
 
@@ -95,7 +97,7 @@ pub enum AuthCommand {
         after_help = "Next: unibusctl grant add USER RIGHTS FILTER"
     )]
     CanI {
-        /// The user; by default you
+        /// Check the rights of this user instead of your own
         #[arg(long = "as", value_name = "USER")]
         user: Option<Handle>,
         /// The right

@@ -13,8 +13,8 @@ pub enum GroupCommand {
     /// Each group has a preferred leader. If another node leads the group, leadership moves back automatically once the
     /// preferred node is healthy.
     ///
-    /// The `lag` column shows how many log entries a member is behind. The `log` column shows the size of the Raft log
-    /// since the last snapshot.
+    /// The `lag` column shows by how many Raft log entries a node is behind in that group. The `log` column shows the
+    /// size of the Raft log since the last snapshot.
     #[command(
         before_help = "Examples:\n  unibusctl group list\n  unibusctl group list --json",
         after_help = "Next: unibusctl group transfer GROUP NODE"
@@ -22,14 +22,15 @@ pub enum GroupCommand {
     List,
     /// Moves the leadership of a group to another node
     ///
-    /// Publishing continues during the transfer. The node stays leader for ten minutes, provided it is healthy; then
-    /// leadership moves back to the preferred node. To move all leaderships off a node, use `node drain`.
+    /// Publishing continues during the transfer. The chosen node stays leader for ten minutes, provided it is healthy.
+    /// After that, leadership returns to the group's preferred leader, which `group list` shows. To make a node give up
+    /// the leadership of all its groups, use `node drain`.
     #[command(
         before_help = "Examples:\n  unibusctl group transfer s3 n2\n  unibusctl group transfer meta n1",
         after_help = "Next: unibusctl group list"
     )]
     Transfer {
-        /// The group: meta, s1, s2, ...
+        /// The Raft group: `meta` for the cluster's metadata, or `s1`, `s2`, ... for the shards that store the rooms
         #[arg(value_parser = parse::group)]
         group: GroupId,
         /// Name or id of the node that should lead the group
@@ -40,8 +41,9 @@ pub enum GroupCommand {
 
 /// Checks that all nodes hold the same data
 ///
-/// For each Raft group, the nodes compare the hashes of their state and of their completed message files at the same
-/// log index. Exit codes: 0 all are equal, 1 something differs, 3 a node did not answer.
+/// For each Raft group, every node computes hashes of its state and of the message files that it has finished writing,
+/// at the same position in the Raft log. The hashes are then compared. The exit code is 0 if all nodes agree, 1 if they
+/// differ, and 3 if a node did not answer.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl verify\n  unibusctl verify --json",
@@ -52,10 +54,10 @@ pub struct VerifyArgs {}
 /// Commands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Shows the configuration of a node: every key, its value, and the source of the value
+    /// Shows the configuration of a node: every setting, its value, and where the value came from
     ///
-    /// The order of precedence is: flags, environment, configuration file, defaults. Keys and certificates are shown as
-    /// paths.
+    /// Command-line flags take precedence over environment variables, which take precedence over the configuration file
+    /// and the defaults. For private keys and certificates, only the file paths are shown.
     #[command(
         before_help = "Examples:\n  unibusctl config effective --node n1\n  unibusctl --node n2 config effective --json",
         after_help = "Next: unibus-node check-config FILE, on the node's host"

@@ -21,9 +21,14 @@ pub enum KeyCommand {
 pub enum KeyBackupCommand {
     /// Creates a key backup and prints its recovery key, which is shown only once
     ///
-    /// The nodes store the backup and cannot read it. Anybody who has the recovery key and can sign in as you can read
-    /// everything that you can: keep it like a passphrase. Keys that this device gets later are added automatically.
-    /// You must run this command with your original identity file, because only that file holds your user key.
+    /// The backup contains your decryption keys for encrypted rooms. It is stored on the cluster's nodes, which cannot
+    /// read it. Keys that this device receives later are added to the backup automatically.
+    ///
+    /// Keep the recovery key as secret as a password. Anybody who has the recovery key and can also sign in as you can
+    /// read all messages that you can read.
+    ///
+    /// To create the backup, you must be signed in with your original identity file, the one written by `identity new`.
+    /// Files written by `device add` lack the required key.
     #[command(
         before_help = "Examples:\n  unibusctl key backup create\n  (umask 077; unibusctl key backup create > recovery.key)",
         after_help = "Next: unibusctl key backup restore < recovery.key   # on another device"
@@ -33,15 +38,16 @@ pub enum KeyBackupCommand {
         #[arg(long)]
         replace: bool,
     },
-    /// Restores your room keys from the backup, reading the recovery key from standard input
+    /// Restores your decryption keys for encrypted rooms from your key backup, reading the recovery key from standard
+    /// input
     ///
-    /// From then on this device adds its own keys to the backup as well.
+    /// After the restore, this device also uploads its own decryption keys to the key backup.
     #[command(
         before_help = "Examples:\n  unibusctl key backup restore < recovery.key",
         after_help = "Next: unibusctl sub SUBJECT --from earliest"
     )]
     Restore,
-    /// Shows the state of the backup, and whether this device adds its keys to it
+    /// Shows the state of your key backup, and whether this device uploads its decryption keys to the backup
     #[command(
         before_help = "Examples:\n  unibusctl key backup status --json",
         after_help = "Next: unibusctl key backup restore < recovery.key"

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-/// Gives a language model tools for the bus (Model Context Protocol)
+/// Runs a Model Context Protocol (MCP) server that lets a language model use unibus
 ///
 /// An MCP client starts this command and talks to it over standard input and output. The model can send messages, ask
-/// questions, work through its inbox, read rooms and transfer files, with the rights of the profile's user. Tasks that
-/// are unfinished when the process exits are delivered again.
+/// questions, process the tasks that others have sent to it, read rooms and transfer files. It has the same rights as
+/// the user of the current profile. If this process exits before the model has finished a task, that task is delivered
+/// again.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -15,7 +16,8 @@ use std::path::PathBuf;
     after_help = "Next: unibusctl agent list"
 )]
 pub struct McpArgs {
-    /// Directory from which the model may send files, and into which it may fetch them; by default it may do neither
+    /// Allow the model to upload files from this directory and download files into it. Without this option, the model
+    /// cannot transfer files
     #[arg(long, value_name = "DIR")]
     pub files: Option<PathBuf>,
 }

@@ -106,28 +106,33 @@ pub struct Cli {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Options of every command")]
 pub struct Global {
-    /// Profile to use, as created by `profile add`: the cluster, and the identity to sign in with
+    /// Name of the profile to use. A profile, created with `profile add`, says which cluster to connect to and which
+    /// identity file to sign in with
     ///
-    /// The default is $UNIBUS_PROFILE, then the profile chosen by `profile use`, then `dev` if it exists, then the only
-    /// profile if there is just one.
+    /// Without --profile, the first of these that exists is used: the profile named by $UNIBUS_PROFILE, the profile
+    /// chosen with `profile use`, or the profile named `dev`. Otherwise, if you have only one profile, that profile is
+    /// used.
     #[arg(long, global = true, value_name = "NAME", env = "UNIBUS_PROFILE", value_parser = parse::chosen_profile)]
     pub profile: Option<String>,
 
     /// Use only this node: its name (n1) or its host:port
     ///
-    /// By default any node of the profile is used, and another one takes over if it fails.
+    /// Without --node, unibusctl connects to any of the nodes listed in the profile, and switches to another node if
+    /// that node fails.
     #[arg(long, global = true, value_name = "NAME|ADDR")]
     pub node: Vec<String>,
 
     /// Print JSON: one object, or one object per line for streams
     ///
     /// Each object has a `schema` field. Field names are snake_case, times are RFC 3339 in UTC, bodies are base64, and
-    /// ids and hashes are strings. An error is printed on standard error as one JSON object with the fields code,
-    /// retry, happened and remedy.
+    /// ids and hashes are strings. An error is printed on standard error as one JSON object whose fields include `code`
+    /// (the error code), `retry` (whether you may retry), `happened` (whether the command took effect) and `remedy`
+    /// (what to do next).
     #[arg(long, global = true)]
     pub json: bool,
 
-    /// Time limit of a request, including retries; a transfer that makes progress may take longer
+    /// Time limit for each request to the cluster, including retries. A data transfer may take longer as long as it
+    /// keeps making progress
     #[arg(long, global = true, value_name = "DURATION", default_value = "30s", value_parser = parse::positive_duration)]
     pub timeout: Duration,
 
@@ -212,7 +217,7 @@ pub enum Command {
         after_help = "Next: unibusctl room member add SUBJECT USER --role reader"
     )]
     User(UserCommand),
-    /// Manages grants: rights on all plaintext rooms that match a subject filter
+    /// Manages grants: access rights on all unencrypted rooms whose names match a filter
     #[command(
         subcommand,
         before_help = "Examples:
@@ -286,7 +291,7 @@ pub enum Command {
         after_help = "Next: unibusctl user list"
     )]
     Audit(AuditCommand),
-    /// Prints users, grants, rooms, members and your consumers as a file
+    /// Prints the cluster's users, grants, rooms, members and your consumers as TOML
     ///
     /// The output is TOML and covers the rooms that you may read. `apply` updates a cluster to match such a file.
     #[command(
@@ -383,17 +388,17 @@ Messages:
   consume      Runs a worker that processes a consumer's messages, each at least once
   consumer     Manages consumers: durable work queues on a room, shared by your workers
   request      Sends a request to a room and prints the reply
-  reply        Answers the requests of a room with the output of a command
+  reply        Answers each request sent to a room by running a command and returning its output
   explain      Explains why a message can or cannot be read
   blob         Stores and fetches files of any size
-  gate         Serves HTTP to programs without an SDK: curl, webhooks, scripts
-  mcp          Gives a language model tools for the bus (Model Context Protocol)
+  gate         Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
+  mcp          Runs a Model Context Protocol (MCP) server that lets a language model use unibus
   agent        Creates and lists agents: language models and other programs with an inbox
 Rooms:
   room         Manages rooms and their members
 People:
   user         Manages the users who may sign in to the cluster
-  grant        Manages grants: rights on all plaintext rooms that match a subject filter
+  grant        Manages grants: access rights on all unencrypted rooms whose names match a filter
   auth         Checks rights: who may do what, and why
   identity     Creates and protects identities: the key files used to sign in
   device       Manages your devices: one for each machine that signs in as you
@@ -402,10 +407,10 @@ People:
 Cluster:
   status       Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
   top          Shows nodes, rooms, consumers and connected users, the busiest first
-  check        Tests the whole client path: sign in, publish, receive
+  check        Tests that the cluster works by signing in, publishing and receiving messages
   verify       Checks that all nodes hold the same data
   audit        Shows and verifies the audit log, a hash-chained record of admin actions
-  export       Prints users, grants, rooms, members and your consumers as a file
+  export       Prints the cluster's users, grants, rooms, members and your consumers as TOML
   apply        Updates users, grants, rooms, members and your consumers to match a file
   backup       Creates and verifies backups of the whole cluster
   group        Lists the Raft groups and moves their leaders

@@ -10,9 +10,11 @@ use crate::parse;
 /// Commands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Lists the nodes with their target state, and how many Raft groups have reached that state
+    /// Lists the nodes, the state that each should be in (such as voter or draining), and the number of Raft groups in
+    /// which the node has reached that state
     ///
-    /// Nodes waiting to join are listed last. If a membership change is blocked, standard error says why.
+    /// Nodes waiting to join are listed last. If a change to the cluster's nodes, such as adding or removing one,
+    /// cannot proceed, the reason is printed on standard error.
     #[command(
         before_help = "Examples:\n  unibusctl node list\n  unibusctl node list --json",
         after_help = "Next: unibusctl node drain NODE"
@@ -24,8 +26,9 @@ pub enum NodeCommand {
     },
     /// Adds a node that is waiting to join the cluster
     ///
-    /// The new node copies the data and then becomes a voter. Before you run this command, create the node's folder
-    /// with `unibus-node plan --add` and start the node from that folder.
+    /// The new node copies the cluster's data and then becomes a voting member of the Raft groups. Before you run this
+    /// command, create the node's configuration folder with `unibus-node plan --add` and start the node from that
+    /// folder.
     #[command(
         before_help = "Examples:\n  unibusctl node add n4\n  unibusctl node add n4 --no-wait",
         after_help = "Next: unibusctl node list"
@@ -38,7 +41,8 @@ pub enum NodeCommand {
         after_help = "Next: on the new host: unibus-node join FILE"
     )]
     JoinToken(JoinTokenCommand),
-    /// Moves all leaderships off a node, and keeps it from leading until `undrain`
+    /// Prepares a node for maintenance: moves the leadership of its Raft groups to other nodes, and prevents the node
+    /// from becoming a leader until you run `node undrain`
     ///
     /// When the command returns, the node leads no Raft group and can be stopped safely: the other nodes are ready, and
     /// form a majority without it.
@@ -49,18 +53,20 @@ pub enum NodeCommand {
     Drain(NodeArgs),
     /// Lets a drained node lead again
     ///
-    /// When the command returns, the node has caught up, and you can drain the next node.
+    /// The command waits until the node has caught up with the rest of the cluster. During a rolling restart, it is
+    /// then safe to drain the next node.
     #[command(before_help = "Examples:\n  unibusctl node undrain n2", after_help = "Next: unibusctl node list")]
     Undrain(NodeArgs),
     /// Permanently removes a node from the cluster
     ///
-    /// The node hands over its leaderships, leaves every Raft group and is disconnected. The command is refused unless
-    /// a majority of the remaining nodes is reachable. The node's id is never used again.
+    /// The node transfers the leadership of its Raft groups to other nodes, leaves every group and is disconnected. The
+    /// command is refused unless a majority of the remaining nodes is reachable. The node's id is never used again.
     #[command(before_help = "Examples:\n  unibusctl node remove n3 --yes", after_help = "Next: unibusctl node list")]
     Remove(NodeArgs),
-    /// Replaces a running or lost node with a new node that is waiting to join
+    /// Replaces a node, whether it is still running or has failed permanently, with a new node that is waiting to join
     ///
-    /// The new node first copies the data. In each Raft group it then becomes a voter, and the old node leaves.
+    /// The new node first copies the cluster's data. Then, in each Raft group, the new node becomes a voting member and
+    /// the old node is removed.
     #[command(
         before_help = "Examples:\n  unibusctl node replace n3 --with n4",
         after_help = "Next: unibusctl node list"
@@ -95,13 +101,13 @@ pub enum JoinTokenCommand {
     after_help = "Next: on the new host: unibus-node join n4.token"
 )]
 pub struct JoinTokenArgs {
-    /// The folder that `unibus-node plan` wrote
+    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
     #[arg(long, value_name = "DIR", default_value = "plan")]
     pub plan: PathBuf,
     /// The new node's name; by default the next free one, such as n4
     #[arg(long)]
     pub name: Option<String>,
-    /// The node that the new one replaces; it may be running or lost
+    /// Replace this existing node with the new one. The existing node may be still running or permanently down
     #[arg(long, value_name = "NODE")]
     pub replaces: Option<String>,
     /// Lifetime of the token
@@ -119,7 +125,8 @@ pub struct NodeArgs {
     #[arg(value_name = "NODE")]
     pub which: String,
 
-    /// Return as soon as the change is recorded; the cluster completes it in the background
+    /// Exit as soon as the cluster has accepted the change, without waiting for it to finish; the cluster completes the
+    /// change in the background
     #[arg(long)]
     pub no_wait: bool,
 }

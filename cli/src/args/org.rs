@@ -11,14 +11,15 @@ use unibus_proto::id::Handle;
 /// The command compares the file with the cluster, applies only the differences, and prints each change (+ added, ~
 /// changed, - removed). It is safe to run repeatedly.
 ///
-/// Users, grants, rooms, members and consumers that the file does not list are kept, unless you name their kind with
-/// --remove. Even then, nothing is removed for a section that is missing or empty.
+/// By default, users, grants, rooms, members and consumers that exist in the cluster but are not in the file are kept.
+/// To remove them, name the kinds of object with --remove, such as `--remove users,grants`. If the file's section for a
+/// kind is missing or empty, no objects of that kind are removed.
 ///
 /// If the file lists a room or a user but omits one of its settings, that setting is reset to its default. Omitted
 /// settings of a consumer keep their current values.
 ///
-/// A revoked user stays revoked unless you name the user with --reinstate. If a change cannot be made, the command
-/// prints the reason and exits with 3.
+/// A user whose access was revoked stays revoked, even if the file lists the user as active, unless you name the user
+/// with --reinstate. If a change cannot be made, the command prints the reason and exits with code 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -28,7 +29,7 @@ use unibus_proto::id::Handle;
     after_help = "Next: unibusctl audit tail"
 )]
 pub struct ApplyArgs {
-    /// The file, as `export` prints it; `-` reads standard input
+    /// A TOML file in the format that `unibusctl export` prints; `-` reads standard input
     pub file: PathBuf,
     /// Only print what would be changed
     #[arg(long)]

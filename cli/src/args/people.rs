@@ -40,7 +40,7 @@ pub enum UserCommand {
         #[arg(value_enum)]
         role: RoleArg,
     },
-    /// Revokes a user's access, and closes their open streams
+    /// Revokes a user's access to the cluster, and closes their open streams, such as subscriptions
     #[command(
         before_help = "Examples:\n  unibusctl user revoke bob --yes",
         after_help = "Next: to undo this, run `unibusctl user reinstate HANDLE`"
@@ -51,8 +51,8 @@ pub enum UserCommand {
     },
     /// Gives a revoked user access again
     ///
-    /// The key stays the same, so anybody who has the identity file can sign in. If the file was stolen, use `user
-    /// rekey` instead.
+    /// The user keeps their existing key, so anybody who has the user's identity file can sign in again. If that file
+    /// was stolen, use `user rekey` instead, which gives the user a new key.
     #[command(before_help = "Examples:\n  unibusctl user reinstate bob", after_help = "Next: unibusctl user list")]
     Reinstate {
         /// The user
@@ -60,9 +60,12 @@ pub enum UserCommand {
     },
     /// Gives a user a new key, after the old one was lost or stolen
     ///
-    /// The user runs `identity new` and gives you the new public key file. All their old devices lose access
-    /// permanently. A revoked user is reinstated with the new key. Your device signs the change. To let the user read
-    /// an encrypted room again, an admin of that room must remove the user and add them back.
+    /// First ask the user to run `unibusctl identity new` and send you the new public key file. This command then
+    /// replaces the user's key, and signs the change with your device's key. All of the user's old devices permanently
+    /// lose access. If the user was revoked, they regain access with the new key.
+    ///
+    /// After the key is replaced, the user cannot read an encrypted room until an admin of that room removes the user
+    /// from the room and adds them again.
     #[command(
         before_help = "Examples:\n  unibusctl user rekey bob --key bob.pub --yes",
         after_help = "Next: unibusctl device verify ID USER, with the id that `unibusctl whoami` prints on the \
@@ -79,8 +82,8 @@ pub enum UserCommand {
 
 /// Adds a user, who can then sign in
 ///
-/// Adding the same user with the same key again succeeds and changes nothing. If the handle already exists with a
-/// different key, the command fails and the existing user is unchanged.
+/// Adding the same user with the same key again succeeds and changes nothing. If a user with this name already exists
+/// with a different key, the command fails and the existing user is unchanged.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -94,7 +97,7 @@ pub struct UserAddArgs {
     /// The user's public key file: HANDLE.pub, written by `identity new`
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,
-    /// The user's role in the cluster. It gives no right to read rooms
+    /// The user's cluster-wide role. No role, not even `admin`, by itself allows the user to read a room
     #[arg(long, value_enum, default_value_t = RoleArg::Member)]
     pub role: RoleArg,
 }
@@ -104,7 +107,7 @@ pub struct UserAddArgs {
 pub enum RoleArg {
     /// May create rooms, and use the rooms of which they are a member
     Member,
-    /// Also manages users and nodes
+    /// May do everything that `member` may, and also manage users and nodes
     Admin,
 }
 

@@ -11,14 +11,16 @@ use crate::parse;
 /// Publishes messages to a room
 ///
 /// Each message is acknowledged once it is fsynced on a majority of the nodes; if an acknowledgement is lost, the
-/// message is resent with the same id, so it is not stored twice. Standard error reports the stored messages: `stored:
-/// sequence 1..4711, fsynced on a majority of 3`.
+/// message is resent with the same id, so it is not stored twice. The command reports the stored messages on standard
+/// error, for example: `stored: sequence 1..4711, fsynced on a majority of 3`.
 ///
 /// On failure, the last line of the error is a command that resumes publishing without creating duplicates.
 ///
-/// Messages to an ephemeral room are sent once, to the current subscribers: `sent to 2 nodes, not stored`.
+/// An ephemeral room (one created with `--ephemeral`) does not store messages. Each message is sent once, and only the
+/// current subscribers receive it. The command then reports, for example, `sent to 2 nodes, not stored`.
 ///
-/// If the environment variable `TRACEPARENT` is set, the nodes add their spans to that trace.
+/// For distributed tracing, set the environment variable `TRACEPARENT` to a W3C trace context. The nodes then add their
+/// spans for this publish to that trace.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -37,7 +39,7 @@ pub struct PubArgs {
 
     /// The message body; if it is `-` or omitted, it is read from standard input
     ///
-    /// An argument after `--` is always taken literally, even `-`.
+    /// To publish a body that looks like an option, or the body `-` itself, put `--` before it.
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
 
@@ -47,7 +49,8 @@ pub struct PubArgs {
 
     /// Publish each line of standard input as a message
     ///
-    /// Line endings are kept in the body and none are added, so `sub --raw` reproduces the input exactly.
+    /// With --lines, each message includes the line ending that the line had in the input, and no line ending is added.
+    /// Reading the messages with `unibusctl sub --raw` therefore reproduces the input exactly.
     #[arg(long, conflicts_with = "body")]
     pub lines: bool,
 
@@ -57,7 +60,8 @@ pub struct PubArgs {
 
     /// Skip and report lines that exceed the 1 MiB message limit
     ///
-    /// Without this option, a file with such a line is rejected as a whole, and a pipe is published up to that line.
+    /// Without --skip-long, a line over 1 MiB is an error. If standard input is a file, nothing is published. If it is
+    /// a pipe, the lines before the long line are published.
     #[arg(long, requires = "lines")]
     pub skip_long: bool,
 
@@ -69,7 +73,7 @@ pub struct PubArgs {
 
     /// Time to live, such as 10m or 2h; expired messages are not delivered
     ///
-    /// Their disk space is freed only after all earlier messages of the room have been deleted too.
+    /// The disk space of an expired message is freed only after all earlier messages in the room have been deleted too.
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ttl: Option<Duration>,
 
@@ -77,17 +81,19 @@ pub struct PubArgs {
     #[arg(long, value_name = "MESSAGES", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
-    /// Producer name for deduplication: a second run with the same name and input stores nothing twice
+    /// A name of your choice that makes the command safe to repeat: if you run it again with the same name and the same
+    /// input, messages that are already stored are not stored a second time
     ///
-    /// The name belongs to this device and room and is remembered for 24 h after its last message. Reusing the name
-    /// with different input is refused (ID_REUSED).
+    /// A --producer name applies only to the same device publishing to the same room. The cluster remembers the name
+    /// for 24 hours after the last message published under it. Using the name with different input during that time
+    /// fails with the error ID_REUSED.
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 
     /// Resume a failed run without creating duplicates
     ///
-    /// Take RUN from the error message of the failed run, and provide the same input again. A run can be resumed for a
-    /// day after its last message.
+    /// When `pub` fails, its error message shows the value to pass to --resume. Provide the same input as in the failed
+    /// run. You can resume up to a day after that run published its last message.
     #[arg(long, value_name = "RUN", conflicts_with = "producer")]
     pub resume: Option<ResumePoint>,
 }

@@ -4,12 +4,15 @@ use unibus_proto::subject::Subject;
 
 /// Sends a request to a room and prints the reply
 ///
-/// One idle `unibusctl reply` process in the room gets the request. Any user who may publish there may reply; `--json`
-/// shows who did. `--timeout` limits the wait. Exit codes: 1 the replier reported a failure, 5 no replier was free and
-/// nothing happened, 6 a replier took the request but did not reply in time.
+/// The request goes to one idle replier, such as a `unibusctl reply` process that serves the room. Any user who may
+/// publish to the room may reply, and `--json` shows which user replied. `--timeout` sets how long to wait for the
+/// reply.
 ///
-/// The room should be ephemeral. A room that stores messages and has consumers is refused, because its workers would
-/// receive the request as a job.
+/// The exit code is 1 if the replier reported a failure, 5 if no replier was free and the request was not handled, and
+/// 6 if a replier took the request but did not reply in time.
+///
+/// Use a room that does not store messages (`room create --ephemeral`). The command refuses a room that stores messages
+/// and has consumers (work queues), because the consumers' workers would process the request as a job.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -21,12 +24,13 @@ use unibus_proto::subject::Subject;
 pub struct RequestArgs {
     /// The room
     pub subject: Subject,
-    /// The request body; `-` reads it from standard input (after `--`, it is taken literally)
+    /// The request body, or `-` to read the body from standard input. To send `-` itself as the body, put `--` before
+    /// it
     #[arg(allow_negative_numbers = true)]
     pub body: String,
 }
 
-/// Answers the requests of a room with the output of a command
+/// Answers each request sent to a room by running a command and returning its output
 ///
 /// The command runs for one request at a time. It gets the request on standard input, and the environment variables
 /// UNIBUS_SUBJECT and UNIBUS_USER. Its standard output is sent as the reply. If its exit code is not 0, the requester

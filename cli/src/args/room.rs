@@ -13,8 +13,8 @@ use crate::place::{self, Place};
 pub enum RoomCommand {
     /// Creates a room with you as its admin
     ///
-    /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed, because its creator
-    /// signs the subject, so that no node can pass off one room as another.
+    /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed: its creator signs its
+    /// name, which prevents a malicious node from substituting one room for another.
     #[command(
         before_help = "Examples:
   unibusctl room create team.secrets
@@ -27,7 +27,8 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl pub SUBJECT --lines < FILE"
     )]
     Create {
-        /// The room's subject: tokens of A-Z a-z 0-9 _ - joined by dots
+        /// The room's name, such as `ops.deploys`: one or more parts separated by dots, each made of letters (A-Z,
+        /// a-z), digits, `_` and `-`
         subject: Subject,
         /// Turn off end-to-end encryption, so that the nodes can read the messages
         #[arg(long)]
@@ -36,7 +37,8 @@ pub enum RoomCommand {
         /// later
         #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages"])]
         ephemeral: bool,
-        /// Let members who are added later read earlier messages; whoever adds a member sends them the keys
+        /// Let new members read the messages that were published before they joined. The user who adds a member
+        /// automatically sends that member the decryption keys
         #[arg(long, conflicts_with_all = ["plaintext", "ephemeral"])]
         share_history: bool,
         #[command(flatten)]
@@ -53,8 +55,8 @@ pub enum RoomCommand {
     Update {
         /// The room
         subject: Subject,
-        /// Whether members who are added later can read the messages published from now on. Earlier messages are not
-        /// affected
+        /// If `true`, messages published from now on can also be read by members who join the room later. If `false`,
+        /// those members cannot read them. The change does not affect messages that are already in the room
         #[arg(long, value_name = "BOOL")]
         share_history: Option<bool>,
         #[command(flatten)]
@@ -62,22 +64,23 @@ pub enum RoomCommand {
     },
     /// Lists the rooms that you may read
     ///
-    /// Rooms that `check` and `bench` have created are omitted, unless the filter names them.
+    /// Test rooms created by `unibusctl check` and `unibusctl bench` are hidden, unless you give --all or a filter that
+    /// asks for them, such as `bench.>`.
     #[command(
         before_help = "Examples:\n  unibusctl room list\n  unibusctl room list 'ops.>' --json",
         after_help = "Next: unibusctl room info SUBJECT"
     )]
     List {
-        /// Subjects to list; by default all
+        /// List only the rooms whose names match this filter, such as `ops.>`; by default all rooms are listed
         filter: Option<SubjectFilter>,
         /// Maximum number of rooms to list
         #[arg(long, default_value_t = 100, value_name = "ROOMS")]
         limit: u32,
-        /// Include the rooms of `check` and `bench`
+        /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`
         #[arg(long)]
         all: bool,
     },
-    /// Shows a room: policy, sequences, members, leader
+    /// Shows a room's settings, sequence numbers, members and leader node
     #[command(
         visible_alias = "get",
         before_help = "Examples:\n  unibusctl room info ops.dpkg",
@@ -89,12 +92,13 @@ pub enum RoomCommand {
     },
     /// Lets this device use an encrypted room again after the cluster was restored from a backup
     ///
-    /// A restore can undo recent membership changes. A device that has seen those changes then refuses to use the room,
-    /// because a malicious node could bring back a removed member in the same way.
+    /// Restoring the cluster from a backup undoes any changes to a room's members that were made after the backup. A
+    /// device that saw those changes then refuses to use the room, because it cannot tell the restore from an attack in
+    /// which a malicious node brings back a removed member.
     ///
-    /// Run this command only after an admin has confirmed the restore, and the room's admins have repeated any member
-    /// removals that were lost. It lists the members and asks for confirmation. Afterwards, restart the programs that
-    /// use this device.
+    /// Before you run this command, ask an admin to confirm that the cluster really was restored from a backup, and
+    /// wait until the room's admins have again removed any members that the restore brought back. The command lists the
+    /// room's members and asks you to confirm. Afterwards, restart the programs that use this device.
     #[command(
         before_help = "Examples:\n  unibusctl room accept-restore team.secrets",
         after_help = "Next: unibusctl room member list SUBJECT"
@@ -105,9 +109,12 @@ pub enum RoomCommand {
     },
     /// Removes a room with all its messages (room admins only)
     ///
-    /// Subscribers and publishers get the error ROOM_CLOSED, and the subject can be used again. Your device signs the
-    /// removal, and the nodes keep that signature for 30 days so that members can verify it. The messages become
-    /// unreadable at once, but their bytes stay on disk as long as other rooms use the same files.
+    /// The room's subscribers and publishers get the error ROOM_CLOSED, and its name becomes available for a new room.
+    /// Your device signs the removal, and the nodes keep that signature for 30 days so that members can verify the
+    /// removal.
+    ///
+    /// The messages of a removed room become unreadable at once. However, rooms share data files on the nodes, so the
+    /// messages stay on disk for as long as other rooms still use those files.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:
@@ -130,7 +137,8 @@ pub enum RoomCommand {
     Purge {
         /// The room
         subject: Subject,
-        /// Delete the messages before this sequence number or time (as for `sub --since`); `latest` deletes all
+        /// Delete the messages before this sequence number, or before a time such as `14:00` or `7d` (7 days ago).
+        /// `latest` deletes all messages
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,
     },
@@ -149,19 +157,22 @@ pub enum RoomCommand {
 /// Limits on the entries that a room keeps. Limits that are not given stay as they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub struct RetainArgs {
-    /// `work` deletes a message once every consumer has acknowledged it; `all` keeps it
+    /// With `work`, the room is a work queue: a message is deleted once every consumer has acknowledged it. With `all`,
+    /// messages are kept after they are acknowledged
     ///
-    /// Messages are deleted in order, so an unacknowledged message, a dead letter or a paused consumer also keeps all
-    /// later messages. A room without consumers keeps everything. A room with `work` cannot store files.
+    /// With `--retain work`, messages are deleted strictly from oldest to newest. An unacknowledged message, a dead
+    /// letter or a paused consumer therefore blocks the deletion of all later messages. If the room has no consumers,
+    /// `--retain work` deletes nothing. A room with this setting cannot store files (`blob put`).
     #[arg(long = "retain", value_name = "work|all", value_parser = parse::retain_work)]
     pub retain_work: Option<bool>,
-    /// Maximum age of messages, such as 90m or 7d; `none` removes the limit
+    /// Delete messages that are older than this, such as 90m or 7d; `none` removes the limit
     #[arg(long, value_name = "TIME", value_parser = parse::retain_age)]
     pub retain_age: Option<u64>,
     /// Maximum size of the room, such as 512MiB; the oldest messages are deleted first. `none` removes the limit
     #[arg(long, value_name = "BYTES", value_parser = parse::retain_bytes)]
     pub retain_bytes: Option<u64>,
-    /// Maximum number of messages to keep, counting membership changes; `none` removes the limit
+    /// Maximum number of messages to keep; the oldest are deleted first. Each change to the room's members also counts
+    /// as one message. `none` removes the limit
     #[arg(long, value_name = "COUNT", value_parser = parse::retain_messages)]
     pub retain_messages: Option<u64>,
 }
@@ -183,10 +194,11 @@ pub enum MemberCommand {
         #[arg(long, value_enum, default_value_t = RoomRoleArg::Member)]
         role: RoomRoleArg,
     },
-    /// Gives a member the keys of messages that were published before they joined
+    /// Sends a room member the keys to decrypt the messages that were published before the member joined
     ///
-    /// `room member add` already shares these keys, but only with the devices that the user has at that time. Use this
-    /// command for devices added later. The room must have `--share-history` turned on.
+    /// `room member add` already sends a new member the decryption keys for earlier messages, but only to the devices
+    /// that the member has at that time. Use this command when the member has added another device since then. The room
+    /// must have `--share-history` turned on.
     #[command(
         before_help = "Examples:\n  unibusctl room member share team.notes bob",
         after_help = "Next: unibusctl room member list SUBJECT"
@@ -241,7 +253,7 @@ pub enum RoomRoleArg {
     Reader,
     /// May read and publish
     Member,
-    /// May read, publish, and change the members and the policy
+    /// May read, publish, and change the room's members and settings
     Admin,
 }
 

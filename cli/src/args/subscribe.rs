@@ -7,16 +7,18 @@ use crate::time::{self, Moment};
 
 /// Prints the messages of rooms, stored and live
 ///
-/// A filter selects rooms: `*` matches one dot-separated token, and a final `>` matches one or more. Rooms created
-/// later are included. If a node fails, the subscription continues on another node without gaps or duplicates.
+/// To read several rooms, use wildcards in the room name: `*` matches one dot-separated part, as in `ops.*`, and a
+/// final `>` matches one or more parts, as in `ops.>`. Matching rooms that are created later are included. If a node
+/// fails, the subscription continues on another node without gaps or duplicates.
 ///
-/// Messages of ephemeral rooms are printed as they are published; these rooms have no stored messages to read.
+/// An ephemeral room does not store messages, so you see only the messages that are published to it while this command
+/// is running.
 ///
 /// Each message is printed on one line: time, subject, sequence, user, body. Binary bodies are abbreviated to their
 /// length and first bytes; `--raw` and `--json` print them in full.
 ///
-/// The command exits when its output is closed. With `--count` and an explicit `--timeout`, it exits with 3 if fewer
-/// messages arrive in that time.
+/// The command exits when its standard output is closed, for example by `head`. If you give both `--count` and
+/// `--timeout`, it exits with code 3 when fewer than `--count` messages arrive before the timeout.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -30,7 +32,7 @@ use crate::time::{self, Moment};
 )]
 #[command(group = clap::ArgGroup::new("start").args(["from", "since", "last"]))]
 pub struct SubArgs {
-    /// A room's subject, or a filter over the rooms that you may read
+    /// The name of a room, or a wildcard filter such as `ops.>`, which selects all matching rooms that you may read
     pub filter: SubjectFilter,
 
     /// Start position: `earliest`, `latest` or a sequence number
@@ -45,7 +47,7 @@ pub struct SubArgs {
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
     pub since: Option<Moment>,
 
-    /// Start with this many of the most recent messages of each room
+    /// Start by printing the most recent messages of each room, up to this number per room
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub last: Option<u64>,
 
@@ -53,13 +55,14 @@ pub struct SubArgs {
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment, requires = "start")]
     pub until: Option<Moment>,
 
-    /// Exit after the stored messages instead of waiting for new ones
+    /// Exit after printing the stored messages, instead of waiting for new ones
     #[arg(long, requires = "start")]
     pub until_end: bool,
 
     /// Write only the bodies
     ///
-    /// Messages that cannot be decrypted are skipped and reported on standard error, with exit code 3.
+    /// With --raw, messages that cannot be decrypted are skipped. The command reports them on standard error and exits
+    /// with code 3.
     #[arg(long)]
     pub raw: bool,
 
@@ -70,8 +73,8 @@ pub struct SubArgs {
 
 /// Explains why a message can or cannot be read
 ///
-/// In an encrypted room, the checks run on this machine and do not rely on the nodes. Exit code 1 if the message cannot
-/// be read.
+/// For a message in an encrypted room, the command verifies and decrypts the message on this machine, so the answer
+/// does not depend on trusting the cluster's nodes. The exit code is 1 if the message cannot be read.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl explain team.secrets 42",

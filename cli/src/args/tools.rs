@@ -28,7 +28,7 @@ pub enum ProfileCommand {
         after_help = "Next: unibusctl whoami"
     )]
     Show {
-        /// The profile; by default the one in use
+        /// Name of the profile to show; by default the profile that is currently in use
         #[arg(value_parser = parse::profile_name)]
         name: Option<String>,
     },
@@ -47,7 +47,8 @@ pub enum ProfileCommand {
 
 /// Adds a profile, or replaces an existing profile with the same name
 ///
-/// A profile contains only paths and addresses, never secrets. The nodes' certificates are checked only against --ca.
+/// A profile contains only paths and addresses, never secrets. When unibusctl connects, it verifies the nodes' TLS
+/// certificates against the certificate authority given with --ca, and trusts no other authority.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -63,11 +64,12 @@ pub struct ProfileAddArgs {
     #[arg(long, value_name = "FILE")]
     pub identity: PathBuf,
 
-    /// PEM file with the certificate authority that signed the nodes' client-port certificates
+    /// PEM file with the certificate of the cluster's certificate authority (CA), used to verify the TLS certificates
+    /// that the nodes present to clients
     #[arg(long, value_name = "FILE")]
     pub ca: PathBuf,
 
-    /// host:port of a node's client port; repeat it for other nodes
+    /// Address at which a node accepts clients, as host:port; repeat the option for each further node
     #[arg(long, value_name = "ADDR", required = true)]
     pub node: Vec<String>,
 }

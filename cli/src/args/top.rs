@@ -18,10 +18,10 @@ pub enum TopOrder {
 
 /// Shows nodes, rooms, consumers and connected users, the busiest first
 ///
-/// The columns in/s and out/s show how many messages per second a node stored and delivered for its clients. Only rooms
-/// that you may read are listed. Admins also see who is connected, and the consumers of all users. On a terminal the
-/// screen refreshes until Ctrl-C. When the output is piped, each line begins with its type: node, room, consumer or
-/// user.
+/// The column `in/s` shows how many messages per second a node's clients published, and `out/s` shows how many the node
+/// delivered to its clients. Only rooms that you may read are listed. Admins also see who is connected, and the
+/// consumers of all users. On a terminal the screen refreshes until Ctrl-C. When the output is piped, each line begins
+/// with its type: node, room, consumer or user.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -33,7 +33,7 @@ pub enum TopOrder {
 pub struct TopArgs {
     /// Show only the rooms that match this filter
     pub filter: Option<SubjectFilter>,
-    /// Order of the rooms
+    /// Sort order of the rooms
     #[arg(long, value_enum, default_value = "rate")]
     pub by: TopOrder,
     /// Refresh interval; rates are measured over this time

@@ -136,7 +136,10 @@ fn told(id: &MessagePlace, blob: &Blob, file: Option<&Path>, out: Output) -> Res
     )?;
     if file.is_none() {
         let size = bytes(blob.size);
-        out.hint(format!("{}, {size}, fsynced on a majority\nnext: unibusctl blob get {id}", blob.name));
+        out.hint(format!(
+            "stored the file {} ({size}), fsynced on a majority of the nodes\nnext: unibusctl blob get {id}",
+            blob.name
+        ));
     }
     Ok(())
 }

@@ -43,7 +43,10 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
     }
     for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
-        out.talk(format!("{} has not reported its certificates: it is down, or runs an earlier version", node.name));
+        out.talk(format!(
+            "{} has not reported its certificates: the node is down, or runs an earlier version of unibus",
+            node.name
+        ));
     }
     if soon {
         out.talk(format!(

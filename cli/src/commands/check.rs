@@ -136,7 +136,10 @@ async fn once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict>
     let walked = tokio::time::timeout(global.timeout, walk).await;
     let Ok(latencies) = walked else {
         let done = steps.done.last().map_or("none", |(name, _)| name);
-        let message = format!("check: not done within {}; the last completed step was: {done}", human(global.timeout));
+        let message = format!(
+            "check: the test did not finish within {}; the last completed step was: {done}",
+            human(global.timeout)
+        );
         return Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"));
     };
     let latencies = latencies?;

@@ -205,7 +205,7 @@ impl Watch {
         let Counts { sent, acked, received, duplicates, .. } = self.ledger.counts();
         self.tell(
             "progress",
-            || format!("published {sent}, acknowledged {acked}, received {received}, twice {duplicates}"),
+            || format!("published {sent}, acknowledged {acked}, received {received}, duplicates {duplicates}"),
             || json!({ "published": sent, "acknowledged": acked, "received": received, "duplicates": duplicates }),
         )
     }

@@ -246,7 +246,7 @@ impl Tally {
         let others = [
             (self.again.len() as u64, "to come again"),
             (self.dead, "set aside"),
-            (self.unopened.len() as u64, "that cannot be opened yet"),
+            (self.unopened.len() as u64, "that cannot be decrypted yet"),
         ];
         let others = others.iter().filter(|(number, _)| *number > 0);
         let others: String = others.map(|(number, what)| format!(", {} {what}", count(*number, "message"))).collect();
@@ -323,8 +323,8 @@ impl Work<'_> {
             self.sink.flush()?;
             let subject = &self.desk.subject;
             self.out.hint(format!(
-                "sequence {sequence} cannot be opened yet [{}], so it stays pending; for the reason, run: unibusctl \
-                 explain {subject} {sequence}",
+                "the message with sequence {sequence} cannot be decrypted yet [{}], so it stays unacknowledged; for \
+                 the reason, run: unibusctl explain {subject} {sequence}",
                 refusal.as_str()
             ));
         }
@@ -500,8 +500,8 @@ impl Work<'_> {
                 format!("set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}")
             }
             false if deliveries >= most => format!(
-                "it will be delivered again, because the limit of {DEAD_MAX} messages set aside as dead letters is \
-                 reached"
+                "the message will be delivered again instead of becoming a dead letter, because the consumer already \
+                 has the maximum of {DEAD_MAX} dead letters"
             ),
             false => "comes again".into(),
         };
@@ -528,10 +528,13 @@ impl Work<'_> {
         if state.waiting > 0 {
             let now = self.client.node_time_ms().await?;
             let pause = human(Duration::from_millis(state.retry_at_ms.saturating_sub(now)));
-            left.push(format!("{} to come again, the first in {pause}", count(state.waiting.into(), "message")));
+            left.push(format!(
+                "{} waiting for a retry (the first is due in {pause})",
+                count(state.waiting.into(), "message")
+            ));
         }
         if in_hand > 0 {
-            left.push(format!("{} in others' hands", count(in_hand.into(), "message")));
+            left.push(format!("{} held by other workers", count(in_hand.into(), "message")));
         }
         if state.dead > 0 {
             left.push(format!("{} set aside", count(state.dead.into(), "message")));
@@ -541,7 +544,7 @@ impl Work<'_> {
         }
         let behind = (self.client.room(subject).await?.head + 1).saturating_sub(state.next_sequence);
         if behind > 0 {
-            left.push(format!("{} behind them", count(behind, "message")));
+            left.push(format!("{} not delivered yet", count(behind, "message")));
         }
         let remedy = match state.dead {
             _ if state.paused => {
@@ -550,7 +553,10 @@ impl Work<'_> {
             0 => format!("unibusctl consumer list {subject}"),
             _ => format!("unibusctl consumer retry {subject} {name}"),
         };
-        let message = format!("consume {name} of {subject}: not everything is done, left are {}", left.join(", "));
+        let message = format!(
+            "consume {name} of {subject}: the worker stopped, but the consumer still has unfinished messages: {}",
+            left.join(", ")
+        );
         Err(Failure { code: "LEFT".into(), ..Failure::local(message).partly() }.remedy(remedy))
     }
 }

@@ -107,8 +107,10 @@ pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec
     let stored = rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist));
     let stored: Vec<Subject> = stored.filter_map(|room| room.subject.parse().ok()).collect();
     if stored.is_empty() {
-        let why =
-            format!("{filter}: found no room that matches this filter and stores messages, expected at least one");
+        let why = format!(
+            "{filter}: found no room that matches this filter and stores messages; a consumer needs at least one such \
+             room"
+        );
         return Err(Failure::local(why).remedy("unibusctl room list shows the rooms that you may read"));
     }
     Ok(stored)
@@ -144,8 +146,8 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     out.either("consumer", value, || line(&args.rooms, subject, words))?;
     if args.from.is_some() && !moves && !answer.created {
         out.hint(format!(
-            "{name} of {subject} already existed and keeps its position; to move it, give a sequence number with \
-             --from SEQ"
+            "consumer {name} of room {subject} already existed and keeps its position; to change the position, give a \
+             sequence number with --from SEQ"
         ));
     }
     if is_one {
@@ -177,7 +179,7 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
         };
         let words = || line(rooms, subject, format!("{name}\tmoved\tfrom sequence {from} to {next}"));
         out.either("consumer", value, words)?;
-        out.hint(format!("back: unibusctl consumer reset {subject} {name} --to {from}"));
+        out.hint(format!("to undo this, run: unibusctl consumer reset {subject} {name} --to {from}"));
     }
     Ok(())
 }
@@ -192,7 +194,10 @@ async fn pause(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, paus
         left += consumer.undelivered + u64::from(consumer.waiting);
     }
     let rooms = if rooms.as_subject().is_some() { rooms.to_string() } else { format!("'{rooms}'") };
-    out.hint(format!("{} to deliver\nback: unibusctl consumer {back} {rooms} {name}", count(left, "message")));
+    out.hint(format!(
+        "the consumer has {} left to deliver\nto undo this, run: unibusctl consumer {back} {rooms} {name}",
+        count(left, "message")
+    ));
     Ok(())
 }
 

@@ -68,20 +68,25 @@ impl Trust<'_> {
         let known = self.known.as_ref();
         match known.map(|known| (known.fingerprint == self.fingerprint, known.since_ms, known.verified_ms)) {
             _ if self.is_own => ("own", "it is your own".into()),
-            Some((false, ..)) if let Some(key) = &self.replaced => {
-                ("replaced", format!("this key replaced the one that this device knew, {}; {COMPARE}", signed(key)))
-            }
+            Some((false, ..)) if let Some(key) = &self.replaced => (
+                "replaced",
+                format!(
+                    "the user has a new key, which replaced the key that this device knew before ({}); {COMPARE}",
+                    signed(key)
+                ),
+            ),
             Some((false, since, _)) => {
                 ("contradicted", format!("DO NOT BELIEVE IT: a different key was seen first, on {}", rfc3339(since)))
             }
             Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device id on {}", rfc3339(at))),
             Some((true, _, None)) if let Some(key) = &self.replaced => {
-                ("seen", format!("trusted because it replaced an earlier key, {}; {COMPARE}", signed(key)))
+                ("seen", format!("trusted because it replaced an earlier key ({}); {COMPARE}", signed(key)))
             }
             Some((true, since, None)) => (
                 "seen",
                 format!(
-                    "trusted because it was seen first, on {}; to verify it, use `unibusctl device verify`",
+                    "trusted because it is the first key that this device saw for the user; it was seen first on \
+                     {}; to verify the key, use `unibusctl device verify`",
                     rfc3339(since)
                 ),
             ),
@@ -97,7 +102,7 @@ const COMPARE: &str = "to verify it, run `unibusctl device verify ID USER` with 
                        prints on that user's machine";
 
 fn signed(key: &ReplacedKey) -> String {
-    format!("as {} signed on {}", key.by, rfc3339(key.at_ms))
+    format!("{} signed the change on {}", key.by, rfc3339(key.at_ms))
 }
 
 /// The devices of a user, and SHA-256 of the user's key.
@@ -226,9 +231,13 @@ async fn end(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output)
     let (own, _) = devices(&client, &identity.handle, step).await?;
     let device = find(&own, &args.device, step)?;
     if device == identity.device_id() {
-        let message = format!("{step} device {device}: this is the device that you are signed in with");
+        let message = format!(
+            "{step} device {device}: this is the device that you are signed in with, and a device cannot disable \
+             itself"
+        );
         return Err(Failure::local(message).remedy(format!(
-            "to disable it, ask an admin to revoke your user: unibusctl user revoke {}",
+            "to disable this device, ask an admin to revoke your user, which blocks all your devices: unibusctl user \
+             revoke {}",
             identity.handle
         )));
     }

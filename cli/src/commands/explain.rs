@@ -51,7 +51,8 @@ pub async fn message_at(
         ))
         .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
         _ => Err(Failure::local(format!(
-            "{step}: there is no message: the entry is a part of a blob, has expired, or does not exist yet"
+            "{step}: there is no message with this sequence number: the number belongs to a part of an uploaded file, \
+             the message has expired, or the room has not reached this number yet"
         ))
         .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
     }
@@ -91,9 +92,15 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
     let Some(refusal) = refusal else {
         return match was_sealed {
             true => {
-                format!("readable: {from}, a member at that time; encrypted for this room, and not altered or repeated")
+                format!(
+                    "readable: {from}, who was a member of the room at that time; the message was encrypted for this \
+                     room and has not been altered or replayed"
+                )
             }
-            false => format!("readable: {from}, according to the nodes; the room is not encrypted"),
+            false => format!(
+                "readable: {from}, according to the nodes; the room is not encrypted, so this device cannot verify \
+                 the sender itself"
+            ),
         };
     };
     let why = match refusal {

@@ -113,7 +113,7 @@ async fn transfer(client: &Client, group: GroupId, wanted: &str, out: Output) ->
     let before = topology.leaders.iter().find(|leader| leader.group == group.0).map(|leader| leader.leader);
     let before = before.ok_or_else(|| {
         let last = topology.leaders.iter().map(|leader| leader.group).max().unwrap_or(0);
-        Failure::local(format!("{step}: no such group; the cluster has meta and s1 to s{last}"))
+        Failure::local(format!("{step}: no such group; the cluster's Raft groups are named meta and s1 to s{last}"))
     })?;
     let done = client.transfer_leader(group, NodeId(to.node_id)).await.during(&step)?;
     let took = Duration::from_micros(done.took_us);

@@ -60,7 +60,8 @@ fn hand_over(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()>
     };
     let minutes = args.expires.as_secs().div_ceil(60);
     out.hint(format!(
-        "on the new host: unibus-node join {file}\nwaiting up to {minutes} min for the host; Ctrl-C cancels the token"
+        "run this on the new host: unibus-node join {file}\nwaiting up to {minutes} min for the host; Ctrl-C cancels \
+         the token"
     ));
     Ok(())
 }
@@ -98,7 +99,7 @@ async fn await_host(token: &JoinToken, patience: Duration, client: &Client) -> R
         }
         tokio::time::sleep(LOOK).await;
     }
-    Err(Failure::local("wait for the new host: the token expired before any host used it")
+    Err(Failure::local("no node was added: the join token expired before any host used it")
         .remedy("create another token"))
 }
 
@@ -128,12 +129,14 @@ async fn await_node(
             return Ok(());
         }
         if !told {
-            out.hint(format!("signed the host's keys; waiting for it to start as node {name} ({node_id})"));
+            out.hint(format!("signed the new host's keys; waiting for the host to start as node {name} ({node_id})"));
             told = true;
         }
         if begun.elapsed() > START_PATIENCE {
-            let message =
-                format!("wait for node {name}: its host got its certificates, but the node has not asked to join");
+            let message = format!(
+                "timed out waiting for node {name}: the new host received its certificates, but the node has not \
+                 asked to join the cluster"
+            );
             return Err(Failure::local(message).partly().remedy(format!(
                 "check the output of unibus-node on that host; once the node is running, run `unibusctl node add \
                  {name}` or `unibusctl node replace OLD --with {name}`"

@@ -39,8 +39,8 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
     out.hint("this is the recovery key: it is shown once, and anybody who has it can read what you can read");
     if let Some(trouble) = sealer.backup().await.during(step)?.and_then(|backup| backup.trouble) {
         out.hint(format!(
-            "the backup was created, but some keys are not in it yet: {trouble}; they will be uploaded together with \
-             the next new keys"
+            "the backup was created, but some keys are not in it yet: {trouble}; the missing keys will be uploaded \
+             the next time this device adds keys to the backup"
         ));
     }
     Ok(())

@@ -31,11 +31,14 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
             let given = give_history(&client, subject, user).await?.ok_or_else(|| {
                 Failure::of_code(
                     ErrorCode::Forbidden,
-                    format!("share {subject} with {user}: the room does not share its history"),
+                    format!(
+                        "cannot give {user} the keys for earlier messages of room {subject}: the room does not share \
+                         its history with new members (--share-history is off)"
+                    ),
                 )
                 .remedy(format!(
-                    "to share the messages published from now on, run: unibusctl room update {subject} \
-                     --share-history true"
+                    "to let members who join an encrypted room later read the messages published from now on, run: \
+                     unibusctl room update {subject} --share-history true"
                 ))
             })?;
             out.either(
@@ -84,14 +87,18 @@ fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> Str
     match (keys, devices) {
         (0, _) => "there is no history yet that this device could share".into(),
         (_, 0) => format!(
-            "{user} has no device yet that can receive keys; ask them to run `unibusctl whoami`, then run: unibusctl \
+            "{user} cannot read earlier messages yet, because none of their devices is ready to receive decryption \
+             keys; ask {user} to run `unibusctl whoami` once, which prepares their device, and then run: unibusctl \
              room member share {subject} {user}"
         ),
         _ => {
             let more =
                 if missed == 0 { String::new() } else { format!(" (not with {})", count(missed as u64, "device")) };
             let (keys, devices) = (count(keys as u64, "key"), count(devices as u64, "device"));
-            format!("shared {keys} with {devices}{more}, for the messages published before they joined")
+            format!(
+                "shared {keys} with {devices}{more}, so that the member can decrypt messages that were published \
+                 before the member joined the room"
+            )
         }
     }
 }
@@ -111,8 +118,8 @@ fn told(out: Output, subject: &Subject, user: &Handle, role: &str, sequence: u64
         || format!("{user}\t{role}"),
     )?;
     out.hint(format!(
-        "in effect from sequence {sequence} of {subject}, fsynced on a majority\nnext: unibusctl room member list \
-         {subject}"
+        "the change is in effect from sequence {sequence} of room {subject}, and is fsynced on a majority of the \
+         nodes\nnext: unibusctl room member list {subject}"
     ));
     Ok(())
 }

@@ -149,7 +149,8 @@ fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
             let told: Vec<String> =
                 missing.iter().map(|other| format!("{} is not ready: {}", other.name, why_not(other))).collect();
             let what = format!(
-                "{} leads no group but must not be stopped yet: {needed} other nodes must be ready, and {}",
+                "{} no longer leads any Raft group, but must not be stopped yet: the cluster needs {needed} other \
+                 ready nodes for a quorum, and {}",
                 node.name,
                 told.join(", ")
             );
@@ -217,7 +218,8 @@ fn list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
     nodes.moving.iter().for_each(|what| out.talk(what));
     for asking in nodes.nodes.iter().filter(|node| node.state() == NodeState::Waiting) {
         out.talk(format!(
-            "{0} asks to join: unibusctl node add {0}, or unibusctl node replace OLD --with {0}",
+            "node {0} asks to join the cluster; to add it, run `unibusctl node add {0}`; to replace an existing node \
+             with it, run `unibusctl node replace OLD --with {0}`",
             asking.name
         ));
     }

@@ -116,7 +116,10 @@ async fn room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) 
     let step = format!("check room {subject}");
     let room = client.room(subject).await.during(&step)?;
     if !room.policy.is_some_and(|policy| policy.persist) {
-        let message = format!("{step}: it is ephemeral, so the nodes do not know when it got its last message");
+        let message = format!(
+            "{step}: the room is ephemeral (it stores no messages), so the cluster does not know when its last \
+             message was published"
+        );
         return Err(Failure::local(message).remedy("check a room that stores its messages"));
     }
     let last = newest(client, &room, 1).await?.pop_back().map(|(_, time_ms)| time_ms);
@@ -133,7 +136,9 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         "silent_s": since.map(|since| now_ms.saturating_sub(since) / 1_000),
     });
     let Some(since) = since else {
-        let message = format!("{subject} has no messages left: retention has deleted the last one");
+        let message = format!(
+            "cannot tell when room {subject} got its last message, because retention has deleted all its messages"
+        );
         return Found { verdict: Verdict::Critical, message, figures: Vec::new(), value };
     };
     let silent = Duration::from_millis(now_ms.saturating_sub(since));
@@ -228,7 +233,8 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         Figure::new("with workers", in_hand, ""),
     ];
     let message = format!(
-        "{} of {}: {} waiting, {in_hand} with workers, {dead} dead, the oldest unfinished one {} old",
+        "consumer {} of {}: {} waiting, {in_hand} being processed, {dead} in the dead-letter list; the oldest \
+         unacknowledged message is {} old",
         consumer.name,
         room.subject,
         count(waiting, "message"),
@@ -301,7 +307,8 @@ fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
     let first = all.clone().min_by_key(|(_, it, _)| it.expires_ms);
     let (node, it, left) = first.ok_or_else(|| {
         Failure::local(
-            "check cert: no node has reported its certificates: the nodes are down, or run an earlier version",
+            "check cert: no node has reported its certificates: the nodes are down, or run an earlier version of \
+             unibus",
         )
     })?;
     let mut verdict = match left {
@@ -310,7 +317,7 @@ fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
         _ => Verdict::Ok,
     };
     let mut message = format!(
-        "the next certificate to expire is for the {} port of {}, in {}",
+        "the next certificate to expire is the one for the {} port of node {}; it expires in {}",
         it.port,
         node.name,
         count(left, "day")

@@ -47,7 +47,7 @@ fn add(store: &Store, args: &ProfileAddArgs, out: Output) -> Result<()> {
     let replaced = store.save(&args.name, &profile)?;
     out.either("profile", || describe(&args.name, &profile), || args.name.clone())?;
     out.hint(format!(
-        "profile {} {}: signs in as {} at {}\nnext: unibusctl --profile {} whoami",
+        "profile {} {}: it signs in as user {} and connects to {}\nnext: unibusctl --profile {} whoami",
         args.name,
         if replaced { "replaced" } else { "added" },
         handle,

@@ -57,8 +57,10 @@ impl Range {
             let ms = resolve("--since", since, Twice::First)?;
             if ms > now_ms {
                 let (found, now) = (rfc3339(ms), rfc3339(now_ms));
-                let message =
-                    format!("--since: found {found}, expected a time before {now}, the current time on the nodes");
+                let message = format!(
+                    "--since: {found} is in the future; expected a time before {now}, which is the current time on \
+                     the cluster's nodes"
+                );
                 return Err(
                     Failure::usage(message).remedy("for a time on the previous day, write it like 'yesterday 14:00'")
                 );

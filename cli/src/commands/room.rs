@@ -61,19 +61,19 @@ async fn create(subject: &Subject, policy: RoomPolicy, until_acked: bool, global
     let next = match (policy.encrypt, policy.persist) {
         (true, _) => {
             let history = match policy.share_history {
-                true => "new messages, and what was said before",
+                true => "both new and earlier messages",
                 false => "the messages published from then on",
             };
             format!(
-                "unibusctl room member add {subject} USER; the user's devices can read {history}, once each has run \
-                 `unibusctl whoami`"
+                "unibusctl room member add {subject} USER; that user can then read {history}, after running \
+                 `unibusctl whoami` once on each of their devices"
             )
         }
         (_, true) => format!("unibusctl pub {subject} --lines < FILE"),
         (_, false) => format!("unibusctl sub {subject}, and in another terminal: unibusctl pub {subject} MESSAGE"),
     };
     out.hint(format!(
-        "created: sequence 0 in shard s{}, fsynced on a majority; you are its admin\nnext: {next}",
+        "created the room in shard s{}, fsynced on a majority of the nodes; you are the room's admin\nnext: {next}",
         made.room.shard
     ));
     Ok(())
@@ -88,8 +88,8 @@ async fn update(
 ) -> Result<()> {
     if retain == RetainArgs::default() && share_history.is_none() {
         return Err(Failure::usage(
-            "room update: found nothing to change, expected --share-history, --retain, --retain-age, \
-             --retain-bytes or --retain-messages",
+            "room update: no setting to change was given; add at least one of --share-history, --retain, \
+             --retain-age, --retain-bytes or --retain-messages",
         ));
     }
     let client = Session::open(global, out)?.client;
@@ -106,8 +106,8 @@ async fn update(
     let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
     out.either("room", || describe(&room), || format!("{subject}\t{kept}"))?;
     out.hint(format!(
-        "in effect from sequence {} of {subject}, fsynced on a majority; kept: {kept}\nnext: unibusctl room info \
-         {subject}",
+        "the change is in effect from sequence {} of room {subject}, and is fsynced on a majority of the nodes; the \
+         room's retention is now: {kept}\nnext: unibusctl room info {subject}",
         done.sequence
     ));
     Ok(())
@@ -127,8 +127,12 @@ async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Resu
         None => None,
     };
     let value = json!({ "subject": subject.as_str(), "changed": words.is_some() });
-    let unchanged =
-        || format!("nothing to accept: the roster of {subject} contains every change that this device has seen");
+    let unchanged = || {
+        format!(
+            "nothing to accept: room {subject} has not lost any change to its members or settings that this device \
+             has seen"
+        )
+    };
     out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
 }
 
@@ -137,7 +141,7 @@ async fn remove(subject: &Subject, global: &Global, out: Output) -> Result<()> {
     let step = format!("remove room {subject}");
     let room = client.room(subject).await.during(&step)?;
     let consequence = format!(
-        "{subject} will be permanently deleted for its {}, together with {} of messages and all consumers",
+        "room {subject}, which has {}, will be permanently deleted, together with {} of messages and all its consumers",
         count(room.members.into(), "member"),
         bytes(room.size_bytes),
     );
@@ -163,8 +167,11 @@ async fn purge(subject: &Subject, before: Place, global: &Global, out: Output) -
         Place::Sequence(sequence) => {
             if sequence > room.head + 1 {
                 let head = room.head;
-                let message =
-                    format!("--before: found {sequence}, expected at most {}: the newest is {head}", head + 1);
+                let message = format!(
+                    "--before: found {sequence}, expected at most {}, because the room's newest sequence number is \
+                     {head}",
+                    head + 1
+                );
                 return Err(Failure::usage(message).during(step).remedy(format!("unibusctl room info {subject}")));
             }
             (PurgeBefore::Sequence(Sequence(sequence)), format!("everything before sequence {sequence}"))
@@ -273,7 +280,7 @@ async fn list(
     out.table(&HEAD, &rows)?;
     if left_out > 0 {
         out.hint(format!(
-            "{} created by check and bench not shown; use --all to include them",
+            "not shown: {} created by `unibusctl check` or `unibusctl bench`; use --all to include such test rooms",
             count(left_out as u64, "room")
         ));
     }

@@ -158,7 +158,7 @@ impl Sink {
         let (subject, sequence) = self.unopened.first.as_ref()?;
         let unopened = count(self.unopened.count, "message");
         let message =
-            format!("skipped {unopened} that cannot be opened, the first is sequence {sequence} of {subject}");
+            format!("skipped {unopened} that cannot be decrypted; the first is sequence {sequence} in room {subject}");
         let failure = Failure { code: "UNOPENED".into(), ..Failure::local(message).partly() };
         Some(failure.remedy(format!("unibusctl explain {subject} {sequence}")))
     }
@@ -167,7 +167,10 @@ impl Sink {
     pub fn files(&self) -> Option<String> {
         let (subject, sequence) = self.files.first.as_ref()?;
         let files = count(self.files.count, "file");
-        Some(format!("skipped {files}; to get the first: unibusctl blob get {subject}/{sequence}"))
+        Some(format!(
+            "skipped {files}, because --raw does not print the content of files; to download the first file, run: \
+             unibusctl blob get {subject}/{sequence}"
+        ))
     }
 
     /// Writes buffered output, so that readers see it.

@@ -77,7 +77,8 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
     )?;
     missing.iter().for_each(|why| out.hint(format!("not collected: {why}")));
     out.hint(format!(
-        "{}, without secrets; README.txt in the archive describes the contents; to list them: tar tzf {}",
+        "wrote an archive of {}, with secrets removed; README.txt in the archive describes the contents; to list the \
+         files, run: tar tzf {}",
         bytes(size),
         path.display()
     ));

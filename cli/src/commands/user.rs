@@ -109,10 +109,10 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
         card.fingerprint()
     );
     let next = format!(
-        "verify the id that `unibusctl whoami` prints on the new machine: unibusctl device verify ID {handle}\nthen, \
-         in each encrypted room of {handle} and each room that {handle} is an admin of, another admin of that room \
-         must run:\n  unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} \
-         --role member"
+        "ask {handle} for the device id that `unibusctl whoami` prints on their new machine, and verify it with: \
+         unibusctl device verify ID {handle}\nthen {handle} must be added again to every encrypted room they belong \
+         to, and to every room they administer; in each of these rooms, another admin of the room must run:\n  \
+         unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} --role member"
     );
     changed(&answer.user.unwrap_or_default(), &answer.missing, &what, &next, out)
 }
@@ -123,8 +123,8 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     let answer = client.add_user(&card, args.role.into()).await.during(format!("add user {}", args.handle)).map_err(
         |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
             true => failure.remedy(format!(
-                "unibusctl user info {0} shows the current key; if that was lost or stolen: unibusctl user rekey {0} \
-                 --key {1}",
+                "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
+                 replace it with: unibusctl user rekey {0} --key {1}",
                 args.handle,
                 args.key.display()
             )),
@@ -151,8 +151,8 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     }
     let what = if answer.created { "added" } else { "was there already" };
     out.hint(format!(
-        "{} {what} as {}; stored on a majority of the nodes, at index {} of the meta group\nnext: unibusctl room \
-         member add SUBJECT {0} --role reader",
+        "{} {what} as {}; stored on a majority of the nodes (entry {} of the cluster's metadata log)\nnext: unibusctl \
+         room member add SUBJECT {0} --role reader",
         args.handle,
         role_name(user.role()),
         answer.applied_index,
@@ -290,7 +290,13 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     rows.extend(key_change.map(|change| row("key replaced", replaced(&change))));
     rows.extend(others.iter().map(|(user, key)| {
         let since = format!("{user} has another key now; {} signed the change on {}", key.by, rfc3339(key.at_ms));
-        row("compare", format!("{since}; to verify the key: unibusctl device verify ID {user}"))
+        row(
+            "compare",
+            format!(
+                "{since}; to verify the new key, ask {user} for their device id and run: unibusctl device verify ID \
+                 {user}"
+            ),
+        )
     }));
     rows.extend(grants.into_iter().map(|grant| row("granted", grant)));
     out.table(&FIELDS, &rows)

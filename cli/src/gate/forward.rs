@@ -95,7 +95,10 @@ impl Forward {
     pub fn check(&self) -> std::result::Result<(), String> {
         let is_known = matches!(self.url.scheme_str(), Some("http" | "https")) && self.url.host().is_some();
         if !is_known {
-            return Err(format!("forward {:?}: found the url {}, expected http:// or https://", self.name, self.url));
+            return Err(format!(
+                "forward {:?}: the url {} is invalid, expected http:// or https:// followed by a host",
+                self.name, self.url
+            ));
         }
         self.consumer().map(drop)
     }

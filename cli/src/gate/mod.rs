@@ -111,8 +111,8 @@ fn open_keys(client: &Client, out: Output) -> Option<Keys> {
         Ok(keys) => Some(keys),
         Err(error) => {
             out.talk(format!(
-                "idempotency keys: {}: {error}\n  without that file, each room accepts at most 10,000 keys a day \
-                 through this gate",
+                "cannot open {}, the file in which the gate records idempotency keys: {error}\n  the gate runs \
+                 without that file, but then accepts at most 10,000 idempotency keys a day for each room",
                 path.display()
             ));
             None
@@ -136,8 +136,8 @@ async fn follow_file(gate: Arc<Gate>, path: PathBuf, mut seen: Option<SystemTime
                 let config = Config { token, hook, ..(*before).clone() };
                 *gate.config.write() = Arc::new(config);
                 out.hint(format!(
-                    "{} has changed: its tokens ({after}) and hooks are now in effect; other settings apply at the \
-                     next start",
+                    "{} has changed: the gate has reloaded its access tokens ({after} in total) and webhooks; changes \
+                     to other settings take effect when you restart the gate",
                     path.display()
                 ));
             }

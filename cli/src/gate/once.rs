@@ -34,8 +34,9 @@ impl Room {
     pub async fn publish_once(&self, key: &str, messages: Vec<Message>, ttl: Option<Duration>) -> Result<Published> {
         let step = format!("publish to {}", self.subject);
         if !self.is_stored {
-            let message =
-                format!("{step}: an ephemeral room cannot detect duplicates, so a repeated message is delivered again");
+            let message = format!(
+                "{step}: an ephemeral room cannot detect duplicates, so the request cannot have an idempotency key"
+            );
             return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("omit the idempotency key"));
         }
         let publisher = self.writer(ttl).await?.0.publisher.clone();

@@ -77,7 +77,9 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
-    let problem = || Problem::invalid(format!("{KEY}: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"));
+    let problem = || {
+        Problem::invalid(format!("the {KEY} header is invalid: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"))
+    };
     key.ok_or_else(problem).map(Some)
 }
 
@@ -98,8 +100,9 @@ fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
         |header: &Header| header.name.len() > HEADER_NAME_BYTES_MAX || header.value.len() > HEADER_VALUE_BYTES_MAX;
     if headers.len() > HEADERS_MAX || bytes > HEADERS_BYTES_MAX || headers.iter().any(is_long) {
         return Err(Problem::invalid(format!(
-            "found {} {MESSAGE} headers with {bytes} bytes; the limits are {HEADERS_MAX} headers, \
-             {HEADERS_BYTES_MAX} bytes in total and {HEADER_VALUE_BYTES_MAX} bytes per value",
+            "the request's {MESSAGE} headers exceed a limit: found {} headers with {bytes} bytes in total; the limits \
+             are {HEADERS_MAX} headers, {HEADERS_BYTES_MAX} bytes in total and {HEADER_VALUE_BYTES_MAX} bytes per \
+             value",
             headers.len()
         )));
     }

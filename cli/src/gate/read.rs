@@ -71,7 +71,11 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
 fn last_event(headers: &HeaderMap) -> Result<Option<StartAt>, Problem> {
     let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
     let id = id.to_str().ok().and_then(|id| id.parse::<u64>().ok());
-    let problem = || Problem::invalid(format!("{LAST_EVENT}: expected the id of an event, which is a number"));
+    let problem = || {
+        Problem::invalid(format!(
+            "the {LAST_EVENT} header is invalid: expected a number, the id of the last event that you received"
+        ))
+    };
     Ok(Some(StartAt::Sequence(id.ok_or_else(problem)?.saturating_add(1))))
 }
 
@@ -85,7 +89,7 @@ async fn place(room: &Room, from: StartAt) -> Result<Option<u64>, Problem> {
             let head = room.head().await?;
             if sequence > head + 1 {
                 let message = format!(
-                    "read {}: found sequence {sequence}, but the room's highest sequence is {head}",
+                    "read {}: cannot start at sequence {sequence}, because the room's highest sequence is {head}",
                     room.subject
                 );
                 return Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)));

@@ -48,7 +48,8 @@ impl Secret {
         let line = line.trim();
         if line.len() < 8 {
             return Err(failed("found fewer than 8 characters".into()).remedy(format!(
-                "(umask 077; openssl rand -hex 32 > {})   then give the same secret to the other side",
+                "generate a new secret with `(umask 077; openssl rand -hex 32 > {})`, then configure the same secret \
+                 in the service at the other end of the webhook",
                 path.display()
             )));
         }

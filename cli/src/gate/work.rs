@@ -108,8 +108,12 @@ pub async fn settle(
     let (room, name) = named(&gate, request.headers(), &room, &name)?;
     let (parts, body) = request.into_parts();
     let held = gate.memory.read(&parts.headers, body, SETTLED_BYTES_MAX).await?;
-    let wrong =
-        |error| Problem::invalid(format!("{error}; expected {{\"done\": [12], \"failed\": [], \"later\": []}}"));
+    let wrong = |error| {
+        Problem::invalid(format!(
+            "the request body is invalid: {error}; expected a JSON object with lists of sequence numbers, such as \
+             {{\"done\": [12], \"failed\": [], \"later\": []}}"
+        ))
+    };
     let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
     let count = settled.done.len() + settled.failed.len() + settled.later.len();
     if count == 0 || count > UNACKED_MAX as usize {

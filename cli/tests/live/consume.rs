@@ -16,7 +16,7 @@ fn failing_messages_hold_up_nobody_and_what_is_left_is_said() {
     let said = node.shell("u consume jobs.mixed w --until-empty -- grep good");
     assert_eq!((said.code, &*said.out), (Some(3), "good\n"), "{}", said.err);
     assert!(said.err.contains("sequence 1 failed (exit 1), 1st of 20: comes again"), "{}", said.err);
-    assert!(said.err.contains("left are 5 messages to come again, the first in 59m"), "{}", said.err);
+    assert!(said.err.contains("messages: 5 messages waiting for a retry (the first is due in 59m"), "{}", said.err);
 
     node.room("jobs.good", "good good");
     let said = node.shell("u consume jobs.good w --until-empty -- grep good");
@@ -32,7 +32,7 @@ fn after_its_last_try_a_message_is_set_aside_and_the_way_back_is_said() {
     assert_eq!(said.code, Some(3), "{}", said.err);
     let line = said.err.lines().find(|line| line.contains("1st of 1: set aside")).expect("it is told");
     assert!(line.starts_with("sequence 1 failed (exit 3)"), "{line}");
-    assert!(said.err.contains("left are 1 message set aside"), "{}", said.err);
+    assert!(said.err.contains("unfinished messages: 1 message set aside"), "{}", said.err);
     let (_, advice) = line.split_once("to retry it: unibusctl ").expect("a command");
     node.ok(advice);
     let said = node.shell("u consume jobs.fail w --until-empty --raw");

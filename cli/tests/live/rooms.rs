@@ -33,7 +33,11 @@ fn workers_of_a_filter_take_turns_between_rooms_and_settle_in_each() {
     assert_eq!(node.ok("consume 'jobs.>' w --count 5 -- cat"), "a1\nb1\nc1\na2\nb2\n");
     let said = node.shell("u consume 'jobs.>' w --until-empty -- grep a4");
     assert_eq!((said.code, &*said.out), (Some(3), "a4\n"), "{}", said.err);
-    assert!(said.err.contains("consume w of jobs.a: not everything is done"), "{}", said.err);
+    assert!(
+        said.err.contains("consume w of jobs.a: the worker stopped, but the consumer still has unfinished"),
+        "{}",
+        said.err
+    );
     for (room, left) in [("jobs.a", 1), ("jobs.b", 0), ("jobs.c", 0)] {
         let state = node.ok(&format!("consumer list {room} --json"));
         assert!(state.contains(&format!("\"unacked\":{left},")), "{room}: {state}");

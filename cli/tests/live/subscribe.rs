@@ -35,7 +35,7 @@ fn bodies_that_are_left_out_are_said() {
     node.ok(&format!("profile add d2 --identity d2.identity --ca plan/n1/client-ca.crt --node {address}"));
     let said = node.shell("u --profile d2 sub team.secrets --from earliest --until-end --raw");
     assert_eq!((said.code, &*said.out), (Some(3), ""), "{}", said.err);
-    assert!(said.err.contains("skipped 1 message that cannot be opened"), "{}", said.err);
+    assert!(said.err.contains("skipped 1 message that cannot be decrypted"), "{}", said.err);
     assert!(said.err.contains("unibusctl explain team.secrets "), "{}", said.err);
 }
 

@@ -63,8 +63,8 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
             }
             folder.lost().iter().for_each(|what| {
                 out.talk(format!(
-                    "warning: {what}; older backups need it and cannot be restored in full, \
-                     because the cluster no longer has this file. The new backup is not affected"
+                    "warning: {what}; older backups need this damaged file and cannot be restored in full. The file \
+                     cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
                 ));
             });
             out.hint(format!("next: unibusctl backup verify {}", args.dir.display()));

@@ -82,9 +82,15 @@ fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
     )?;
     if counts.bare > 0 {
         let bare = count(counts.bare, "message");
-        out.talk(format!("warning: {bare} had no space for the headers that record the original author and time"));
+        out.talk(format!(
+            "warning: copied {bare} without the headers that record the original author and time, because adding them \
+             would exceed the limits on message headers"
+        ));
     }
-    out.hint(format!("next: unibusctl sub {new} --from earliest --until-end; unibusctl room member add {new} USER"));
+    out.hint(format!(
+        "next: read the copied messages with `unibusctl sub {new} --from earliest --until-end`, and give other users \
+         access with `unibusctl room member add {new} USER`"
+    ));
     Ok(())
 }
 
@@ -103,8 +109,8 @@ async fn create(client: &Client, new: &Subject, policy: RoomPolicy) -> Result<()
 
 fn other_content(new: &Subject, found: &str) -> Failure {
     Failure::local(format!(
-        "{new}: found {found}, expected no such room, or one that an earlier run of this command created; nothing \
-         was stored"
+        "cannot copy the messages into {new}, which already exists: found {found}; the destination must be a new \
+         room, or one that an earlier run of this command created; nothing was stored"
     ))
     .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
@@ -189,10 +195,10 @@ async fn open(opener: &mut Opener, messages: Vec<Received>) -> Result<Vec<Receiv
         match opener.open(item).await.during("open a sealed message")? {
             (Item::Message(message), None) => opened.push(message),
             (Item::Message(message), Some(refusal)) => {
-                let why = format!("sequence {} cannot be opened on this device: {refusal}", message.sequence);
+                let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
                 return Err(Failure::of_code(ErrorCode::Corrupt, why).remedy(format!(
-                    "run this as a member who can read all of the room (`unibusctl key backup restore` restores \
-                     their keys on this device), or {WHOLE}"
+                    "run this command as a member who can decrypt all messages of the room; if that member's keys are \
+                     missing on this device, first run `unibusctl key backup restore`. Alternatively, {WHOLE}"
                 )));
             }
             _ => {}

@@ -40,7 +40,10 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
     match command {
         BackupCommand::Create(args) => {
             if is_stream(&args.dir) && args.keep != KeepArgs::default() {
-                return Err(Failure::usage("backup create -: found --keep, which works only with a folder"));
+                return Err(Failure::usage(
+                    "backup create: the --keep options work only with a folder, not with `-` (standard output); omit \
+                     them, or give a folder",
+                ));
             }
             let client = Session::open(global, out)?.client;
             tokio::select! {

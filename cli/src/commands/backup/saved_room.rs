@@ -54,7 +54,10 @@ impl SavedRoom {
         let (name, record) = backups.load(name)?;
         let level = record.source.as_ref().map_or(0, |source| source.feature_level);
         if level > FEATURE_LEVEL {
-            let why = format!("backup {name}: found commands of level {level}, expected at most {FEATURE_LEVEL}");
+            let why = format!(
+                "backup {name} was made by a newer version of unibus: it has feature level {level}, but this \
+                 unibusctl supports at most level {FEATURE_LEVEL}"
+            );
             return Err(
                 Failure::local(why).remedy("use the unibusctl version that matches the cluster that was backed up")
             );
@@ -89,7 +92,7 @@ fn absent(subject: &Subject, name: &str, there: &[String]) -> Failure {
     let more = if there.len() > listed.len() { ", ..." } else { "" };
     let rooms = there.len();
     Failure::local(format!(
-        "backup {name}: found no room {subject}, expected one of its {rooms} rooms: {}{more}",
+        "backup {name}: found no room {subject} in this backup; its {rooms} rooms are: {}{more}",
         listed.join(", ")
     ))
     .remedy(
@@ -279,7 +282,8 @@ impl Entries<'_> {
         match found == expected {
             true => Ok(None),
             false => Err(Failure::local(format!(
-                "{}: found entries up to sequence {found}, expected {expected}; use another backup",
+                "the backup of room {} is inconsistent: its entries end before sequence {found}, but should end \
+                 before sequence {expected}; use another backup",
                 self.room.row.subject
             ))),
         }

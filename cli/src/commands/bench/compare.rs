@@ -55,8 +55,8 @@ impl Earlier {
             let (old, new) = (&self.0[setting], &new[setting]);
             if old != new {
                 let message = format!(
-                    "--compare: the runs differ in {setting}: found {old} in the earlier run, expected {new} as in \
-                     this run"
+                    "--compare: the two runs cannot be compared, because {setting} was {old} in the earlier run and \
+                     is {new} in this run; use the same settings for both"
                 );
                 return Err(Failure::usage(message));
             }

@@ -67,7 +67,10 @@ impl Target {
         let url: Option<Uri> = args.url.parse().ok();
         let url = url.filter(|url| url.scheme_str() == Some("http") && url.port().is_some());
         let authority = url.as_ref().and_then(Uri::authority).ok_or_else(|| {
-            Failure::usage(format!("--url: found {:?}, expected http://HOST:PORT, as the gate prints it", args.url))
+            Failure::usage(format!(
+                "--url: found {:?}, expected http://HOST:PORT, the URL that `unibusctl gate` prints when it starts",
+                args.url
+            ))
         })?;
         let path = args.token_file.display();
         let token = fs::read_to_string(&args.token_file).map(Zeroizing::new);

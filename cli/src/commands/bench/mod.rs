@@ -56,8 +56,8 @@ async fn connect(global: &Global, out: Output) -> Result<Client> {
     let slow: Vec<String> = slow.map(|(name, version)| format!("{name} {version}")).collect();
     if !slow.is_empty() {
         out.talk(format!(
-            "warning: these programs are not fully optimised, so the figures understate unibus: {}; \
-             build them with `cargo build --release`",
+            "warning: these programs are not fully optimised, so the results will be slower than with a release \
+             build: {}; build them with `cargo build --release`",
             slow.join(", ")
         ));
     }
@@ -98,7 +98,10 @@ impl Rooms {
     async fn publishers(&self, client: &Client, count: u32) -> Result<Vec<Publisher>> {
         if self.subjects.len() > count as usize {
             let found = self.subjects.len();
-            return Err(Failure::usage(format!("--rooms: found {found}, expected at most --publishers ({count})")));
+            return Err(Failure::usage(format!(
+                "--rooms is {found}, but --publishers is only {count}; each room needs at least one publisher, so \
+                 lower --rooms or raise --publishers"
+            )));
         }
         for room in &self.subjects {
             let found = client.room(room).await.during(format!("bench, room {room}"))?;

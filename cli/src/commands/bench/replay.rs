@@ -89,7 +89,10 @@ fn places(all: Vec<NodeEndpoint>, asked_for: Option<&String>) -> Vec<NodeEndpoin
 /// The failure if the subscribers did not read all messages with which the room was filled.
 fn judge(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
     let expected = filled? * u64::from(subscribers);
-    let message = format!("{subscribers} subscribers read {read} messages, expected {expected}");
+    let message = format!(
+        "the {subscribers} subscribers read {read} messages in total, expected {expected} (each subscriber must read \
+         every message once)"
+    );
     (read != expected).then(|| Failure::local(message))
 }
 
@@ -165,7 +168,7 @@ mod tests {
     #[test]
     fn a_subscriber_that_missed_something_is_a_failure() {
         assert_eq!(judge(Some(20), 3, 60), None);
-        assert!(judge(Some(20), 3, 59).unwrap().message.contains("read 59 messages, expected 60"));
+        assert!(judge(Some(20), 3, 59).unwrap().message.contains("read 59 messages in total, expected 60"));
         assert!(judge(Some(20), 3, 0).is_some());
         assert_eq!(judge(None, 3, 7), None, "an existing room may have any number");
     }

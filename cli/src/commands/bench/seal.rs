@@ -91,7 +91,8 @@ fn report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened
     let devices = count(args.devices, "device");
     let rate = |took: Took| thousands(took.per_second(args.messages));
     let headline = format!(
-        "sealed {}/s (CPU {}), opened {}/s (CPU {})\na first key to {devices}: {} (CPU {}); the next one: {} (CPU {})",
+        "encrypted {} msg/s (CPU time {}), decrypted {} msg/s (CPU time {})\nsending the first room key to {devices} \
+         took {} (CPU time {}); sending a new key after a rotation took {} (CPU time {})",
         rate(sealed),
         human(sealed.cpu),
         rate(opened),

@@ -83,7 +83,8 @@ async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: 
     out.table(&columns.collect::<Vec<_>>(), &rows)?;
     if let Some((subject, sequence)) = first {
         out.hint(format!(
-            "next: unibusctl consumer dead show {subject} {name} {sequence}, then dead retry or dead drop"
+            "next: unibusctl consumer dead show {subject} {name} {sequence}; then use `consumer dead retry` to \
+             deliver the message again, or `consumer dead drop` to give up on it"
         ));
     }
     Ok(())
@@ -111,7 +112,11 @@ async fn show(
         None => sink.write(&Item::Message(found.message))?,
     }
     sink.flush()?;
-    out.hint(format!("set aside: {}\nnext: unibusctl consumer dead retry {subject} {name} {sequence}", reason(&dead)));
+    out.hint(format!(
+        "this message was set aside as a dead letter; reason: {}\nnext: unibusctl consumer dead retry {subject} \
+         {name} {sequence}",
+        reason(&dead)
+    ));
     Ok(())
 }
 
@@ -196,7 +201,8 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
     }
     if retried < sequences.len() as u64 {
         let message = format!(
-            "only {retried} of {} messages were dead letters; the others are delivered without a retry",
+            "only {retried} of the {} given messages were dead letters and will be delivered again; the others were \
+             left unchanged",
             sequences.len()
         );
         return Err(Failure::local(message).during(step).remedy(format!("unibusctl consumer list {subject}")));

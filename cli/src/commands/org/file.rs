@@ -202,8 +202,8 @@ impl Org {
             let is_bounded = room.retain_work || room.policy().retention.is_some();
             if !room.stored && (is_bounded || room.share_history || !room.consumers.is_empty()) {
                 return Err(format!(
-                    "{step}: found retention limits, shared history or consumers, expected none because the room \
-                     stores no messages"
+                    "{step}: the room stores no messages (`stored = false`), so it cannot have retention limits, \
+                     shared history or consumers; remove those settings from the file"
                 ));
             }
         }

@@ -81,14 +81,15 @@ impl Differ<'_> {
             };
             if known.key != *key {
                 let why = format!(
-                    "user {user} has another key in the cluster than in the file; to replace it, run: unibusctl user \
-                     rekey {user} --key FILE"
+                    "the key of user {user} in the file differs from the key in the cluster; to replace the key in \
+                     the cluster, run: unibusctl user rekey {user} --key FILE"
                 );
                 self.plan.cannot.push(why);
             } else if user == self.me && (known.role, known.revoked) != (*role, *revoked) {
-                self.plan
-                    .cannot
-                    .push(format!("user {user} is you, and you cannot change your own access; ask another admin"));
+                self.plan.cannot.push(format!(
+                    "you are signed in as {user}, and you cannot change your own access; ask another admin to apply \
+                     this change"
+                ));
             } else {
                 if *revoked && !known.revoked {
                     self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user });
@@ -98,8 +99,9 @@ impl Differ<'_> {
                     // The file may be older than the revocation, and the key stolen.
                     if !self.reinstates.iter().any(|named| named.as_str() == user) {
                         self.plan.cannot.push(format!(
-                            "user {user} was revoked and stays revoked: write `revoked = true` in the file, or give \
-                             the access back with --reinstate {user}"
+                            "user {user} was revoked and stays revoked, although the file lists the user as active; \
+                             either write `revoked = true` in the file, or restore the user's access with --reinstate \
+                             {user}"
                         ));
                         continue;
                     }
@@ -207,8 +209,8 @@ impl Differ<'_> {
                 Some(known) if *known == role => {}
                 Some(_) if user == self.me => {
                     let why = format!(
-                        "member {user} of room {subject} is you, and you cannot change your own role; ask another \
-                         admin of the room"
+                        "you are signed in as {user}, and you cannot change your own role in room {subject}; ask \
+                         another admin of the room"
                     );
                     self.plan.cannot.push(why);
                 }

@@ -68,8 +68,8 @@ impl Fates {
             Some((first, _)) if self.is_doubtful && self.is_refused => {
                 let subject = &args.subject;
                 format!(
-                    "unibusctl sub {subject} --from earliest --until-end   shows what is stored; then continue with \
-                     --from-line and the first missing line ({first} or later)"
+                    "to see which lines were stored, run `unibusctl sub {subject} --from earliest --until-end`; then \
+                     publish again with --from-line set to the number of the first missing line ({first} or later)"
                 )
             }
             // The refused message has used up its number, and the producer stores nothing after it: another one

@@ -166,12 +166,12 @@ impl Report {
         if let [first, more @ ..] = &tally.left_out[..] {
             let more =
                 if more.is_empty() { String::new() } else { format!(" and {} more", thousands(more.len() as u64)) };
-            out.talk(format!("skipped because they exceed the message size limit: line {first}{more}"));
+            out.talk(format!("input lines that exceed the message size limit were skipped: line {first}{more}"));
         }
         if args.lines && tally.total() > 0 {
             let seconds = self.took.as_secs_f64().max(0.001);
             out.talk(format!(
-                "{}, {} in {} ({}/s), longest time without an acknowledgement {}",
+                "published {}, {} in {} ({}/s), longest time without an acknowledgement {}",
                 count(tally.total(), "message"),
                 bytes(tally.bytes),
                 human(self.took),
