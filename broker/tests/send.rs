@@ -74,7 +74,12 @@ fn folders_reach_their_hosts_once_and_replace_no_other_node() {
     };
     restored("data");
     let (is_done, said) = plan(dir, &["--send", "--yes"]);
-    assert!(!is_done && said.contains("plan/n3/data contains this node's data; copy the folder yourself"), "{said}");
+    assert!(
+        !is_done
+            && said
+                .contains("plan/n3/data contains this node's data, which --send does not copy; copy the node's folder"),
+        "{said}"
+    );
     assert!(!installed("10.0.0.3").exists(), "it would start without its data");
     fs::remove_dir_all(dir.join("plan/n3/data")).expect("removed");
     restored("restored");
@@ -89,7 +94,7 @@ fn folders_reach_their_hosts_once_and_replace_no_other_node() {
     let other = edit("10.0.0.2", "node_id = 2", "node_id = 7");
     let (is_done, said) = plan(dir, &["--send", "--yes"]);
     assert!(!is_done && said.contains("n1  10.0.0.1  already has its folder\n"), "{said}");
-    assert!(said.contains("n2 did not get") && said.contains("it is node 7 of"), "{said}");
+    assert!(said.contains("n2 did not get") && said.contains("already set up as node 7 of"), "{said}");
     assert!(said.contains("move the restored data into place"), "{said}");
     assert!(installed("10.0.0.3").join("node.toml").exists(), "{said}");
     assert_eq!(fs::read(installed("10.0.0.3").join("restored/identity")).expect("copied"), b"n3");

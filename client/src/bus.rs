@@ -241,8 +241,11 @@ impl Messages {
                 Ok((Item::Message(message), None)) => Ok(message),
                 Ok((Item::Message(message), Some(refusal))) => {
                     let (subject, sequence) = (&message.subject, message.sequence);
-                    let text =
-                        format!("sequence {sequence} of {subject} cannot be opened: {refusal} [{}]", refusal.as_str());
+                    let text = format!(
+                        "the message with sequence number {sequence} in room {subject} cannot be decrypted \
+                         or verified: {refusal} [{}]",
+                        refusal.as_str()
+                    );
                     Err(Error::new(ErrorCode::Corrupt, text))
                 }
                 Ok(_) => continue,

@@ -256,8 +256,12 @@ impl<P: Platform> Consumer<P> {
             let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
             // Work must not be done for a message of another room, which more users may write to.
             if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
-                let message =
-                    format!("consumer {}: the node delivered a message of the wrong room {}", self.name, other.subject);
+                let message = format!(
+                    "consumer {}: the node delivered a message of the wrong room {}, which this consumer \
+                             does not read, so the client rejected the fetched messages; use another node, and tell \
+                             the cluster's admins",
+                    self.name, other.subject
+                );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             if answer.confirm {

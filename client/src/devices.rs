@@ -116,8 +116,8 @@ impl<P: Platform> Client<P> {
         let identity = self.identity();
         identity.user_signer().ok_or_else(|| {
             let message = format!(
-                "device {} does not have the key of {}, which signs devices and backups; use the user's original \
-                 identity file",
+                "device {} does not have the user key of {}, which is needed to add or revoke devices and to sign \
+                 key backups; use the user's original identity file, which holds that key",
                 identity.device_id(),
                 identity.handle
             );

@@ -101,7 +101,8 @@ impl Error {
             return self;
         }
         let message = format!(
-            "an attempt got no answer and may have been carried out; the next attempt failed: {}",
+            "the request may have been carried out, because an earlier attempt got no answer; the retry failed with: \
+             {}",
             self.message
         );
         Self { message, outcome: Outcome::Unknown, ..self }

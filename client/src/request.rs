@@ -226,8 +226,8 @@ impl<P: Platform> Client<P> {
             count => format!("{count} consumers, whose workers"),
         };
         let message = format!(
-            "room {room} is stored and has {consumers} would receive the request and the reply as jobs; nothing was \
-             asked. Use an ephemeral room, or one without consumers"
+            "room {room} stores its messages and has {consumers} would receive the request and the reply as if they \
+             were jobs, so the request was not sent. Use an ephemeral room, or a room without consumers"
         );
         Err(Error::new(ErrorCode::Invalid, message))
     }
@@ -262,8 +262,9 @@ impl<P: Platform> Requester<P> {
         let offer = talk.ask(ask, ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
         let Some(Received { user, device, producer, .. }) = offer else {
             let message = format!(
-                "no replier offered to answer within {patience:?}: none is running or free, or the timeout is too \
-                 short for the network"
+                "no replier offered to answer the request within {patience:?}: either no program is serving requests \
+                 in this room, or all of them are busy, or the timeout is too short for the network; start a \
+                 replier, or raise the timeout"
             );
             return Err(Error::new(ErrorCode::Overloaded, message));
         };

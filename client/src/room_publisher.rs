@@ -116,7 +116,8 @@ impl RoomPublisher {
         Err(Error::new(
             ErrorCode::Overloaded,
             format!(
-                "gave up after {ATTEMPTS_MAX} conflicts with concurrent requests that use the same idempotency key"
+                "publish: gave up after {ATTEMPTS_MAX} attempts, each of which conflicted with a concurrent request \
+                 that uses the same idempotency key; try again"
             ),
         ))
     }

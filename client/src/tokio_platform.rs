@@ -54,8 +54,11 @@ impl TokioPlatform {
     pub fn from_ca_file(path: &Path) -> Result<Self, Error> {
         let read = || Ok::<_, std::io::Error>(text::decode(&std::fs::read(path)?)?);
         let pem = read().map_err(|error| {
-            let message =
-                format!("certificate authority {}: {error}; use the cluster's client CA certificate", path.display());
+            let message = format!(
+                "cannot read the certificate authority file {}: {error}; use the cluster's client CA \
+                         certificate (client-ca.crt)",
+                path.display()
+            );
             Error::new(ErrorCode::Invalid, message)
         })?;
         Ok(Self::new(&*text::pem(&pem)))

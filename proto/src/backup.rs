@@ -51,7 +51,10 @@ pub enum BackupError {
         cause: io::Error,
     },
     /// A file is missing, cut off or altered.
-    #[error("{path}: found {found}, expected {expected}; use another backup or another copy of this one")]
+    #[error(
+        "{path}: cannot read the backup: found {found}, expected {expected}; use another backup, or an undamaged \
+         copy of this backup"
+    )]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -61,7 +64,10 @@ pub enum BackupError {
         expected: String,
     },
     /// A newer version wrote it.
-    #[error("{path}: format version {found}, expected at most {VERSION}; use the newer version that wrote it")]
+    #[error(
+        "{path}: the backup has format version {found}, but this program reads only versions up to {VERSION}; use \
+         the newer version of unibus that wrote the backup"
+    )]
     Newer {
         /// The record.
         path: PathBuf,

@@ -45,7 +45,9 @@ pub enum FileError {
         mode: u32,
     },
     /// It exists and is not overwritten.
-    #[error("{path}: exists and is not overwritten; choose another name or move it away")]
+    #[error(
+        "{path}: the file exists already and was not overwritten; choose another name, or move the existing file away"
+    )]
     Exists {
         /// The file.
         path: PathBuf,

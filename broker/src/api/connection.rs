@@ -70,7 +70,10 @@ impl Connections {
         }
         let waiting = state.not_signed_in.entry(source).or_default();
         if *waiting >= NOT_SIGNED_IN_MAX {
-            return Err(format!("{NOT_SIGNED_IN_MAX} connections from {source} have not signed in"));
+            return Err(format!(
+                "{NOT_SIGNED_IN_MAX} connections from {source} have not signed in yet, which is the limit for \
+                     one source address"
+            ));
         }
         *waiting += 1;
         state.open += 1;

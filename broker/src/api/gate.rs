@@ -76,11 +76,15 @@ impl Rpc {
         let Some(patience) = self.patience() else { return Ok(None) };
         let Some(asked) = headers.get("grpc-timeout") else { return Ok(Some(patience)) };
         let asked = asked.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
-            Failure::invalid("grpc-timeout: malformed, expected at most 8 digits and one of H, M, S, m, u, n")
+            Failure::invalid(
+                "grpc-timeout: malformed header, expected a number of at most 8 digits followed by a unit (H, M, \
+                     S, m, u or n), such as 30S for 30 seconds",
+            )
         })?;
         if asked.is_zero() {
             return Err(Failure::invalid(
-                "grpc-timeout: found 0, so the deadline has already passed; nothing was done",
+                "grpc-timeout: found 0 in this header, so the request's deadline has already passed; nothing was \
+                 done; send the request again with a longer timeout",
             ));
         }
         // Slightly less, so that the answer arrives before the caller gives up.
@@ -269,8 +273,9 @@ async fn time_out<E: Env>(deadline: Duration, activity: &Activity) -> Failure {
     }
     sleep::<E>(remaining).await;
     let message = format!(
-        "the request was not answered within the deadline of {deadline:?} and may have taken effect; retry \
-                 with the same ids"
+        "the request was not answered within the deadline of {deadline:?} and may have taken effect; retry with the \
+         same ids (the request id, or the producer id and message numbers), so that the cluster can detect a \
+         duplicate"
     );
     Failure::new(ErrorCode::OutcomeUnknown, message)
 }
@@ -283,17 +288,24 @@ fn code_of(status: &Status) -> Option<ErrorCode> {
 fn token(headers: &HeaderMap) -> Outcome<Vec<u8>> {
     let entry = headers.get("authorization").and_then(|value| value.to_str().ok());
     let entry = entry.ok_or_else(|| {
-        Failure::unauthenticated("authorization: not set, expected \"Unibus <base64 of a token>\"; sign in")
+        Failure::unauthenticated(
+            "authorization: not set; sign in to get a token, and send it in this header as \"Unibus <base64 of a \
+                 token>\"",
+        )
     })?;
     if entry.len() > AUTHORIZATION_BYTES_MAX {
         let found = entry.len();
         return Err(Failure::unauthenticated(format!(
-            "authorization: found {found} bytes, at most {AUTHORIZATION_BYTES_MAX} are allowed"
+            "authorization: found {found} bytes in this header, but at most {AUTHORIZATION_BYTES_MAX} are allowed; \
+             send only the token that you received when you signed in"
         )));
     }
     let encoded = entry.strip_prefix(SCHEME).and_then(|encoded| STANDARD.decode(encoded.trim()).ok());
     encoded.ok_or_else(|| {
-        Failure::unauthenticated("authorization: malformed, expected \"Unibus <base64 of a token>\"; sign in")
+        Failure::unauthenticated(
+            "authorization: malformed header, expected \"Unibus <base64 of a token>\"; sign in to get a token, \
+                 and send it in that form",
+        )
     })
 }
 

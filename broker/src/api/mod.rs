@@ -85,8 +85,12 @@ struct Api<E: Env> {
 
 /// The caller, which [`gate`] has put into the request's extensions.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
-    let unknown =
-        || Failure::unauthenticated("the request reached its handler without passing the node's request checks");
+    let unknown = || {
+        Failure::unauthenticated(
+            "internal error: the node did not authenticate this request before handling it, so the caller is \
+                 unknown and the request was refused; please report this bug",
+        )
+    };
     request.extensions().get::<Caller>().cloned().ok_or_else(|| to_status(unknown()))
 }
 

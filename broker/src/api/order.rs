@@ -81,8 +81,8 @@ impl Progress {
         if is_overtaken {
             let expected = self.next.max(1);
             let message = format!(
-                "message number {number} reached the log before number {expected}, which must come first; \
-                         send it again"
+                "this producer's message number {number} was not stored, because it reached the log before number \
+                 {expected}, which must come first; send the messages again in order, starting with number {expected}"
             );
             *reject = Reject { expected, ..Reject::new(ErrorCode::OutOfOrder, message) };
         }

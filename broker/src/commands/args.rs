@@ -39,11 +39,14 @@ Once the cluster is running, check it with: unibusctl status";
 /// The commands of `unibus-node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a three-node cluster on this machine, with an admin user and a client profile named "dev"
+    /// Run a three-node cluster on this machine for development, and set up an admin user and a unibusctl profile named
+    /// "dev" to connect to it
     Dev(Dev),
-    /// Start a cluster as `dev` does, then use unibusctl to send and read a first encrypted message
+    /// Start a local cluster as `unibus-node dev` does, then demonstrate unibusctl by sending and reading an encrypted
+    /// message
     Demo(Dev),
-    /// Prepare a cluster from a list of hosts: generate ids, keys, certificates and one folder per host
+    /// Prepare a new cluster from a list of hosts: write one folder per host, with that node's configuration, keys and
+    /// certificates. Together, these folders are called the plan
     Plan(PlanArgs),
     /// Check a node's configuration, keys, certificates, ports and host names without starting it
     CheckConfig(CheckConfig),
@@ -53,16 +56,19 @@ pub enum Command {
     Run(Run),
     /// Query the liveness, readiness or metrics of the node on this host
     Probe(Probe),
-    /// Add this host to an existing cluster, with a join token, and run the node
+    /// Add this host to an existing cluster as a new node, and run that node. You need a join token, which an admin
+    /// creates with `unibusctl node join-token create`
     Join(Join),
     /// Issue certificates for a host that is joining with a token
     #[command(hide = true)]
     Admit(Admit),
-    /// Turn this node into a cluster of its own, after a majority of the nodes is permanently lost
+    /// Recover from the permanent loss of a majority of the nodes, by turning the surviving node on this host into a
+    /// single-node cluster that keeps its data
     Recover(Recover),
-    /// Restore a backup: create a folder with configuration and data for each new host
+    /// Rebuild a cluster from a backup: write one folder per new host, with that node's configuration and a copy of the
+    /// backup's data
     Restore(Restore),
-    /// Manage admins through the local socket of a node that runs on this host
+    /// Add cluster admins without signing in, through the Unix socket of the node that runs on this host
     #[command(subcommand)]
     Admin(Admin),
     /// Print a completion script for a shell
@@ -114,10 +120,11 @@ pub struct AdminAdd {
 /// Arguments of `dev` and `demo`.
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Directory for the nodes' files. If it already holds a cluster, that cluster is resumed
+    /// Directory for the nodes' configuration and data. If it holds a cluster from an earlier run, that cluster is
+    /// started again with its data
     #[arg(long, default_value = "./unibus-dev")]
     pub dir: PathBuf,
-    /// Delete the directory, including all messages, users and keys, and start a new cluster
+    /// Delete the cluster's directory (--dir), including all messages, users and keys, and start a new, empty cluster
     #[arg(long)]
     pub fresh: bool,
     /// Number of nodes
@@ -128,32 +135,36 @@ pub struct Dev {
 /// Arguments of `plan`.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// File that lists the hosts (cluster.toml). If the plan already exists, new `[[node]]` entries are added to it,
-    /// and changing or removing an entry is an error
+    /// TOML file that lists the cluster's hosts, with one `[[node]]` entry for each (cluster.toml). To add nodes later,
+    /// append entries and run the command again with the same --out. Changing or removing an existing entry is an error
     #[arg(required_unless_present_any = ["add", "renew", "send"])]
     pub cluster: Option<PathBuf>,
-    /// Folder to write the plan to. If it already holds a plan, nodes are added to that plan, and nothing is
+    /// Folder for the generated files (the plan): one subfolder per node, and the certificate authorities in `ca`. If
+    /// the folder holds a plan from an earlier run, new nodes are added to it, and the existing nodes' folders are not
     /// overwritten
     #[arg(long, default_value = "plan")]
     pub out: PathBuf,
-    /// Renew the certificates or certificate authorities of an existing plan. Afterwards, copy the new files to the
-    /// hosts; the nodes load them without a restart
+    /// Renew the nodes' certificates, or replace the certificate authorities, in the folder given by --out. Afterwards,
+    /// send the new files to the nodes with `unibusctl cert rotate`, or copy them to the hosts yourself; the nodes load
+    /// them without a restart
     #[arg(long, value_enum, conflicts_with_all = ["cluster", "add"])]
     pub renew: Option<Renewal>,
-    /// Add a node with this name to an existing plan, leaving the other nodes unchanged
+    /// Generate the folder for one more node with this name, in the --out folder of an existing cluster. Requires
+    /// --host. The other nodes' folders are not changed
     #[arg(long, value_name = "NAME", requires = "host", conflicts_with = "cluster")]
     pub add: Option<String>,
     /// With --add: DNS name or IP address of the new node
     #[arg(long, requires = "add")]
     pub host: Option<String>,
-    /// With --add: the node that the new one replaces
+    /// With --add: name of the existing node that the new node will replace. This option changes only the generated
+    /// files; once the new node is running, replace the old one with `unibusctl node replace OLD --with NEW`
     #[arg(long, value_name = "NAME", requires = "add")]
     pub replaces: Option<String>,
-    /// Copy each node's folder to /etc/unibus on its host over ssh, as root or as a user with sudo. Asks for
-    /// confirmation first, and skips hosts that are already set up as a node
+    /// Copy each node's generated folder to /etc/unibus on that node's host over ssh. The ssh user must be root or be
+    /// allowed to use sudo. The command asks for confirmation first, and skips hosts that are already set up as a node
     #[arg(long, conflicts_with = "renew")]
     pub send: bool,
-    /// With --send: do not ask for confirmation
+    /// With --send: copy the folders to the hosts without asking for confirmation
     #[arg(long, requires = "send")]
     pub yes: bool,
     #[allow(missing_docs)]
@@ -172,19 +183,20 @@ impl PlanArgs {
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "New node")]
 pub struct HostPlace {
-    /// DNS name or IP address at which the other nodes reach this node, if clients use a different one
+    /// DNS name or IP address at which the other nodes reach the new node, such as an address in a private network. Set
+    /// it only if it differs from --host, which is then used by clients only
     #[arg(long, value_name = "HOST")]
     pub peer_host: Option<String>,
-    /// UDP port for traffic between the nodes (QUIC)
+    /// UDP port on which the new node listens for the other nodes (QUIC)
     #[arg(long, value_name = "PORT")]
     pub peer_port: Option<u16>,
-    /// TCP port for clients (gRPC)
+    /// TCP port on which the new node listens for clients (gRPC)
     #[arg(long, value_name = "PORT")]
     pub client_port: Option<u16>,
-    /// TCP port for health checks and metrics; it listens on loopback only
+    /// TCP port on which the new node serves health checks and metrics over HTTP, on the loopback interface only
     #[arg(long, value_name = "PORT")]
     pub admin_port: Option<u16>,
-    /// The new node's data directory
+    /// Directory on the new node's host in which the node will store its data
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }
@@ -206,9 +218,9 @@ impl HostPlace {
 
 /// Arguments of `join`.
 #[derive(Debug, Args)]
-#[command(after_help = "An admin creates the token with `unibusctl node join-token create`. The token is valid for \
-                  one host, and only while that command is running. The node's private keys are generated on this \
-                  host and never leave it.
+#[command(after_help = "An admin creates the join token with `unibusctl node join-token create`, and must leave that \
+                  command running until this host has joined. Each token is valid for one host. The node's private \
+                  keys are generated on this host and never leave it.
 
 Examples:
   unibus-node join n4.token
@@ -225,7 +237,8 @@ pub struct Join {
     /// Folder for the new node's configuration, keys and certificates
     #[arg(long, default_value = "/etc/unibus")]
     pub dir: PathBuf,
-    /// Create the folder but do not run the node. The README.txt in the folder explains how to run it with systemd
+    /// Write the new node's configuration, keys and certificates to --dir, but do not start the node. The README.txt in
+    /// that folder explains how to run the node with systemd
     #[arg(long)]
     pub no_run: bool,
     #[allow(missing_docs)]
@@ -260,12 +273,14 @@ pub struct CheckConfig {
 
 /// Arguments of `probe`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exits with 1 if the node does not answer or is not ready. The admin port may use TLS or not.
+#[command(after_help = "The command exits with status 1 if the node does not answer or, for `readyz`, is not ready. \
+                  It reads the address of the node's health and metrics port from node.toml, and uses TLS if that \
+                  port is configured for it.
 
 Example:
   sudo unibus-node probe readyz --config /etc/unibus/node.toml")]
 pub struct Probe {
-    /// The endpoint to query
+    /// Which HTTP endpoint of the node to query; the command prints the node's response
     #[arg(value_enum)]
     pub what: Question,
     /// Configuration file (node.toml) of the node on this host
@@ -276,11 +291,11 @@ pub struct Probe {
 /// The pages of the admin port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Question {
-    /// Whether the node process is running and responds
+    /// Check that the node process is running and responds
     Livez,
-    /// Whether the node is ready and, if not, what it is waiting for
+    /// Check that the node is ready to serve clients; if it is not, print what it is waiting for
     Readyz,
-    /// The node's metrics in Prometheus format
+    /// Print the node's metrics in Prometheus format
     Metrics,
 }
 
@@ -297,23 +312,24 @@ impl Question {
 
 /// Arguments of `check-host`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exits with 1 if a check fails. The checks leave no files behind. A link between hosts may \
-                  have a round trip of up to 300 ms, and may lose up to 1 % of its packets in each direction.
+#[command(after_help = "The command exits with status 1 if a check fails, and leaves no files behind. The network \
+                  between two hosts is good enough if the round-trip time is at most 300 ms and at most 1 % of the \
+                  packets are lost in each direction.
 
 Examples:
   unibus-node check-host --listen                     on one host, until Ctrl-C
   unibus-node check-host --peer 10.0.0.1:7401         on the others")]
 pub struct CheckHost {
-    /// Directory in which the node will store its data. Its disk is tested for fsync latency; the directory need not
-    /// exist yet
+    /// Directory in which the node will store its data. The command measures the fsync latency of the disk that holds
+    /// this directory. The directory need not exist yet
     #[arg(long, value_name = "DIR", default_value = "/var/lib/unibus")]
     pub data_dir: PathBuf,
-    /// Test the UDP link to this host, which must be running `check-host --listen`. Repeat the option to test several
-    /// hosts
+    /// Measure round-trip time and UDP packet loss to another host, on which `unibus-node check-host --listen` must be
+    /// running. Repeat the option to test several hosts
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Vec<String>,
-    /// Instead of checking this machine, answer the link tests of other hosts on this UDP address [default: all
-    /// addresses, port 7401]
+    /// Do not check this machine. Instead, listen on this UDP address and answer the test packets that other hosts send
+    /// with `unibus-node check-host --peer` [default: all addresses, port 7401]
     #[arg(long, value_name = "ADDR:PORT", num_args = 0..=1, default_missing_value = "[::]:7401", conflicts_with = "peer")]
     pub listen: Option<SocketAddr>,
     /// Print the results as one JSON object
@@ -323,10 +339,11 @@ pub struct CheckHost {
 
 /// Arguments of `recover`.
 #[derive(Debug, Args)]
-#[command(after_help = "Use this command only when a majority of the hosts, such as two of three, is lost together \
-                  with their disks. Messages that only those hosts had are lost too. Stop the node on this host \
-                  first, and run the command as the node's user, who must own the files that it writes. Without \
-                  --others-are-lost, the command only reports and changes nothing.
+#[command(after_help = "Use this command only when a majority of the hosts, such as two of three, are permanently \
+                  lost together with their disks. Messages that were stored only on those hosts cannot be recovered. \
+                  Stop the node on this host first. Run the command as the system user that runs the node, so that \
+                  the node can access the files that the command writes. Without --others-are-lost, the command only \
+                  reports what it would do.
 
 Examples:
   sudo -u unibus unibus-node recover --config /etc/unibus/node.toml
@@ -336,7 +353,8 @@ pub struct Recover {
     /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     pub config: PathBuf,
-    /// Confirm that the other nodes will never come back, and remove them from the cluster permanently
+    /// Carry out the recovery: confirm that all other nodes are lost forever, and remove them from the cluster
+    /// permanently. Without this option, the command only reports what it would do
     #[arg(long)]
     pub others_are_lost: bool,
 }
@@ -344,8 +362,8 @@ pub struct Recover {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Use this command when all hosts of a cluster are lost. Each new host's folder gets a copy of the \
-                  backup's data. Everything that happened after the backup is lost.
+    after_help = "Use this command when all hosts of a cluster are lost. It writes one folder for each new host, with \
+                  a copy of the backup's data. Messages and changes from after the backup was taken are not restored.
 
 Examples:
   unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
@@ -353,22 +371,27 @@ Examples:
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
 pub struct Restore {
-    /// Folder written by `unibusctl backup create`, or `-` to read the output of `unibusctl backup create -` from
-    /// standard input
+    /// The backup to restore: a folder written by `unibusctl backup create`. Pass `-` instead to read a backup archive,
+    /// as written by `unibusctl backup create -`, from standard input
     pub backup: PathBuf,
-    /// File that lists the new hosts, in the same format as for `plan` (cluster.toml)
+    /// TOML file that lists the hosts of the restored cluster, in the same format as the cluster.toml for `unibus-node
+    /// plan`
     #[arg(long, value_name = "FILE", required_unless_present = "dry_run")]
     pub hosts: Option<PathBuf>,
-    /// Folder to write the new plan to; it must not exist yet
+    /// Output folder, which gets one subfolder per new host with that node's configuration, keys and data. It must not
+    /// exist yet
     #[arg(long, default_value = "plan")]
     pub out: PathBuf,
-    /// The `ca` folder from the lost cluster's plan. Without it, every user needs a new client-ca.crt
+    /// The `ca` folder that `unibus-node plan` created for the lost cluster. With this option, the restored cluster
+    /// keeps the certificate authority that its clients already trust. Without it, a new authority is created, and you
+    /// must give every user the new client-ca.crt
     #[arg(long, value_name = "DIR")]
     pub ca: Option<PathBuf>,
-    /// Name of the backup to restore, as shown by `unibusctl backup list` [default: the newest]
+    /// If the backup folder holds several backups: name of the one to restore, as shown by `unibusctl backup list`
+    /// [default: the newest]
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
-    /// Show the backup's time and contents, and write nothing
+    /// Show when the backup was taken and what it contains, without restoring it
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -388,11 +411,11 @@ pub struct Run {
     /// Address and port to listen on for clients (gRPC)
     #[arg(long)]
     pub listen_client: Option<String>,
-    /// Address and port to listen on for health checks and metrics (HTTP); loopback only, unless authentication is
-    /// configured
+    /// Address and port to listen on for health checks and metrics (HTTP). It must be a loopback address, unless
+    /// node.toml turns on authentication with admin.token_file or admin.client_ca
     #[arg(long)]
     pub listen_admin: Option<String>,
-    /// Log filter, e.g. "info" or "unibus_broker=debug"
+    /// What to log: a level such as "info", or a level for one module, such as "unibus_broker=debug"
     #[arg(long)]
     pub log: Option<String>,
     /// Log format: "text" or "json"

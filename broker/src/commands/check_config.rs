@@ -76,9 +76,11 @@ pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
             let found = address.to_socket_addrs().map(|mut addresses| addresses.next());
             match found {
                 Ok(Some(_)) => {}
-                Ok(None) => {
-                    problems.push(format!("node {} at {address}: the name does not resolve to an address", node.name))
-                }
+                Ok(None) => problems.push(format!(
+                    "node {} at {address}: the host name does not resolve to an IP address; check DNS or \
+                             /etc/hosts",
+                    node.name
+                )),
                 Err(error) => {
                     problems.push(format!("node {} at {address}: {error}; check DNS or /etc/hosts", node.name))
                 }
@@ -127,8 +129,8 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
     let now = Agreed::of(&StoreConfig { groups: plan.groups(), ..resolved.store });
     match written.and_then(|written| written.differs(now)) {
         Some(setting) => Err(format!(
-            "{}: found {}, expected {}, the value with which {} was written; this setting must be the same on all \
-             nodes and can never change",
+            "{}: found {}, expected {}, which is the value that the data directory {} was created with; this setting \
+             must be the same on all nodes and can never change, so set it back to the expected value in node.toml",
             setting.key,
             setting.other,
             setting.one,

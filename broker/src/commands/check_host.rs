@@ -194,7 +194,10 @@ fn files() -> Found {
         (true, _) => (Verdict::Good, "allowed here".to_owned()),
         (false, true) => (
             Verdict::Warning,
-            format!("{hard} allowed in this shell; the systemd unit written by `plan` raises the limit"),
+            format!(
+                "this shell allows only {hard} open files; the systemd unit written by `unibus-node plan` raises \
+                     the limit"
+            ),
         ),
         (false, false) => (Verdict::Bad, format!("{kernel} allowed by the kernel (sysctl fs.nr_open)")),
     };

@@ -211,7 +211,10 @@ fn write(dir: &Path, files: &[FolderFile]) -> Result<(), String> {
     for name in FILES {
         let file = files.iter().find(|file| file.name == name);
         let file = file.ok_or_else(|| {
-            format!("join: the answer lacks {name}; upgrade unibus-node on the machine that created the token")
+            format!(
+                "join: the cluster's answer lacks the file {name}, which the new node needs; upgrade unibus-node \
+                     on the machine that created the token, then join with a new token"
+            )
         })?;
         replace_file(&dir.join(name), &file.content).map_err(|error| error.to_string())?;
     }

@@ -15,9 +15,11 @@ use crate::setup::plan::{self, Plan, PlanNode, Renewal, Tuning};
 /// Makes or changes a plan, and then copies its folders if that is asked for.
 pub fn run(args: &PlanArgs) -> Result<(), String> {
     if args.add.is_none() && args.renew.is_none() && args.place != HostPlace::default() {
-        return Err("the options for ports, peer host and data directory apply only to --add; otherwise, set these \
-                    values in the list of hosts"
-            .into());
+        return Err(
+            "--peer-host, --peer-port, --client-port, --admin-port and --data-dir apply only to --add; without \
+                 --add, set these values in the list of hosts (cluster.toml)"
+                .into(),
+        );
     }
     let is_changed = args.cluster.is_some() || args.add.is_some() || args.renew.is_some();
     if is_changed {
@@ -99,16 +101,16 @@ pub(super) fn tell_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
 fn after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>) -> String {
     let out = out.display();
     let hand_over = format!(
-        "Next:\n  unibusctl cert rotate --plan {out}\n\
-         That gives each node its new files; it loads them within seconds and drops no connection. (Or copy *.crt and *.key\n\
-         of each folder to /etc/unibus of its host.)"
+        "Next:\n  unibusctl cert rotate --plan {out}\nThat command sends each node its new certificates. The nodes \
+         load them within seconds and drop no connection.\nAlternatively, copy the *.crt and *.key files from each \
+         node's folder to /etc/unibus on that node's host."
     );
     match what {
         Renewal::Authorities => format!(
-            "{hand_over}\n\
-             Then give {} to all users of the cluster, to replace the file that `unibusctl profile show`\n\
-             lists as ca. It contains both the old and the new authority. The next step locks out clients that lack \
-             it:\n  unibus-node plan --out {out} --renew certificates",
+            "{hand_over}\nThen give {} to all users of the cluster. It contains both the old and the new\n\
+             certificate authority, and replaces the file that `unibusctl profile show` lists as ca.\nRun the next \
+             step only when all users have the new file, because clients without it can then no longer connect:\n  \
+             unibus-node plan --out {out} --renew certificates",
             folder.map_or_else(|| "client-ca.crt".into(), |folder| folder.join("client-ca.crt").display().to_string())
         ),
         Renewal::Certificates => format!(

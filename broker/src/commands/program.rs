@@ -31,7 +31,10 @@ pub fn main_with_version(version: &str) -> ExitCode {
             .filter_map(|found| found.into_string().ok())
             .filter_map(|found| Some((text::option(&found)?, found)));
         if let Some((meant, found)) = meant.next().filter(|_| refused.use_stderr()) {
-            let message = format!("found {found:?}, which begins with a typographic dash, expected {meant}");
+            let message = format!(
+                "the argument {found:?} begins with a typographic dash, expected {meant} with ordinary hyphens; this \
+                 can happen when a command is copied from a document, so retype the option"
+            );
             Cli::command().error(ErrorKind::UnknownArgument, message).exit();
         }
         refused.exit()

@@ -36,7 +36,8 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let dir = resolved.data_dir;
     let blank = || {
         format!(
-            "data directory {}: it is blank, expected the data of a node that was a member of a cluster",
+            "data directory {}: it is blank (no node has stored data in it), so there is nothing to recover; check \
+             that data_dir in node.toml names the directory of a node that was a member of the cluster",
             dir.display()
         )
     };
@@ -54,16 +55,19 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let alive = answering(&net, &others).await;
     if !alive.is_empty() {
         return Err(format!(
-            "recover {name}: {} is not lost: it still answers. As long as a majority is running, no data is lost, so \
-             start this node as usual. To give up a node, stop it first and never start it again",
+            "recover {name}: {} is not lost: it still answers over the network, so nothing was changed. If a \
+             majority of the nodes is running, no data is lost and you need no recovery: start this node as usual. \
+             If you do want to give up the other node, stop it permanently, then run this command again",
             alive.join(", ")
         ));
     }
     if !others_are_lost {
         return Err(format!(
-            "nothing was changed. With --others-are-lost, {name} continues alone: messages that only the other nodes \
-             had are lost, even if acknowledged, and {names} can never come back. If one of those nodes can be \
-             started, do that instead. If several nodes survive, recover the one with the most entries"
+            "nothing was changed, because --others-are-lost was not given. With that option, {name} continues as the \
+             cluster's only node: messages that only the other nodes had are lost, even if they were acknowledged, \
+             and {names} can never rejoin. If one of those nodes can still be started, start it instead. If several \
+             nodes have survived, run `recover` on each without the option, and recover the one that reports the \
+             most log entries"
         ));
     }
     go_on_alone(env, identity, config).await?;
@@ -155,7 +159,8 @@ async fn go_on_alone(env: ProductionEnv, identity: Identity, config: StoreConfig
             if begun.elapsed() > PATIENCE {
                 let status = group.status();
                 return Err(format!(
-                    "recover {}: the node did not become a cluster of its own in time; run the command again: {status:?}",
+                    "recover {}: timed out while waiting for this node to take over this Raft group as its only \
+                     member; run the command again. The group's status was: {status:?}",
                     group.id()
                 ));
             }

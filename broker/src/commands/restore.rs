@@ -44,8 +44,9 @@ pub async fn run(args: &Restore) -> Result<(), String> {
     let shards = content.cluster.shards;
     if hosts.shards != shards {
         return Err(format!(
-            "shards: found {}, expected {shards}, because the number of shards can never change; write `shards = \
-             {shards}` at the beginning of the list of hosts",
+            "shards: found {}, expected {shards}: the list of hosts must have the same number of shards as the \
+             backup, because that number can never change; write `shards = {shards}` at the beginning of the list of \
+             hosts",
             hosts.shards
         ));
     }
@@ -75,8 +76,8 @@ fn check_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), Stri
     }
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     Err(format!(
-        "{}: found {} MiB free, expected {} MiB for one copy per node; free up space, or choose another disk with \
-         --out",
+        "{}: the disk has {} MiB free, but the restore needs {} MiB, because it writes one copy of the backup's data \
+         for each node; free up space, or choose another disk with --out",
         out.display(),
         mib(free),
         mib(needed)
@@ -88,7 +89,8 @@ fn check(backups: &BackupDir, record: &BackupRecord) -> Result<(), String> {
     let files = files_of(record)?;
     match files.iter().find(|file| !backups.has(**file)) {
         Some(missing) => Err(format!(
-            "{}: the file is missing or incomplete, expected {} bytes; use another backup or another copy of this one",
+            "{}: this file of the backup is missing or incomplete, expected {} bytes; use another backup, or an \
+             undamaged copy of this backup",
             backups.path(*missing).display(),
             missing.length
         )),
@@ -153,11 +155,16 @@ impl Content {
     fn check(&self) -> Result<(), String> {
         let level = self.cluster.feature_level;
         match level {
-            0 => Err("the backup has no cluster: it was taken before one had formed".into()),
+            0 => {
+                Err("the backup cannot be restored: it was taken before the cluster had finished its first start, so \
+                     it contains no cluster data; use a later backup"
+                    .into())
+            }
             1..=FEATURE_LEVEL => Ok(()),
             _ => Err(format!(
-                "the backup requires feature level {level}, but this version supports only levels up to \
-                 {FEATURE_LEVEL}; use the version that the cluster was running"
+                "the backup was written by a newer version of unibus: it requires feature level {level}, but this \
+                 version supports only levels up to {FEATURE_LEVEL}; restore it with the version of unibus-node that \
+                 the cluster was running"
             )),
         }
     }
@@ -171,8 +178,8 @@ impl Content {
         let nodes = self.nodes.iter().filter(|row| state(row) != NodeState::Removed);
         let nodes: Vec<&str> = nodes.filter_map(|row| Some(row.node.as_ref()?.name.as_str())).collect();
         format!(
-            "backup {name} of cluster {cluster}, containing everything that was acknowledged before that time\n  \
-             rooms {}, entries in them {}, users {}, nodes then {}",
+            "backup {name} of cluster {cluster}, containing everything that was acknowledged before the backup \
+             started\n  rooms {}, entries in those rooms {}, users {}; nodes at the time of the backup: {}",
             self.rooms,
             self.messages,
             self.users,

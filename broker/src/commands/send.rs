@@ -102,7 +102,8 @@ fn look(folder: &Folder) -> Result<Found, String> {
         return match own_data(&folder.path)? {
             None => Ok(Found::Free(version.into())),
             Some(data) => Err(format!(
-                "{} contains this node's data; copy the folder yourself, and start the node only there",
+                "{} contains this node's data, which --send does not copy; copy the node's folder to its host \
+                 yourself, and start the node only on that host",
                 data.display()
             )),
         };
@@ -110,8 +111,8 @@ fn look(folder: &Folder) -> Result<Found, String> {
     match Identity::of(config).map_err(|error| format!("its /etc/unibus/node.toml: {error}"))? {
         found if found == own => Ok(Found::Same),
         Identity { node_id, cluster } => Err(format!(
-            "it is node {node_id} of cluster {} already, expected an unused host or node {} of cluster {}; if the \
-             existing node is permanently lost, remove /etc/unibus on that host",
+            "the host is already set up as node {node_id} of cluster {}, but this folder is for node {} of cluster \
+             {}; use another host or, if the existing node is permanently lost, remove /etc/unibus on that host",
             cluster.id, own.node_id, own.cluster.id
         )),
     }

@@ -231,8 +231,8 @@ fn check_level<E: Env>(store: &Store<E>) -> Result<(), StoreError> {
     match cluster.map_or(0, |cluster| cluster.feature_level) {
         0..=FEATURE_LEVEL => Ok(()),
         level => Err(StoreError::Config(format!(
-            "the cluster uses feature level {level}, but this version supports only levels up to {FEATURE_LEVEL}; run \
-             the same version as the other nodes"
+            "the cluster has enabled features of a newer unibus version: it uses feature level {level}, but this \
+             version supports only levels up to {FEATURE_LEVEL}; run the same version as the other nodes"
         ))),
     }
 }

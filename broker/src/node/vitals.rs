@@ -190,7 +190,8 @@ impl<E: Env> NodeVitals<E> {
         let groups: Vec<GroupId> = self.store.groups().filter(storms).map(|group| group.id()).collect();
         (!groups.is_empty()).then(|| {
             format!(
-                "{}: {STORM_ELECTIONS} or more elections in {} s; look for a lossy link or a slow disk in `unibusctl status`",
+                "{}: the leadership is unstable, with {STORM_ELECTIONS} or more elections in {} s; run `unibusctl \
+                 status`, and look for packet loss between the nodes or a slow disk",
                 name_groups(&groups, self.store.groups().count()),
                 STORM_TIME.as_secs()
             )
@@ -316,9 +317,9 @@ impl<E: Env> NodeVitals<E> {
                 let stale = ids.iter().map(|group| self.replica(*group).stale_ms).max().unwrap_or(0) / 1_000;
                 let address = self.members.present().remove(&self.node).map(|node| node.peer_address);
                 format!(
-                    "{groups}: no entries have arrived for {stale} s, although the leader's heartbeats do. The leader \
-                     sends entries to {}; compare that address with `listen.peer` in this node's node.toml, and check \
-                     the network between the two nodes",
+                    "{groups}: no entries have arrived for {stale} s, although this node still receives the leader's \
+                     heartbeats. The leader sends log entries to {}; compare that address with `listen.peer` in this \
+                     node's node.toml, and check the network between the two nodes",
                     address.unwrap_or_default()
                 )
             }

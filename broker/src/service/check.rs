@@ -71,13 +71,14 @@ pub(super) fn publish(request: &PublishRequest) -> Outcome<()> {
     let count = request.messages.len();
     if count == 0 || count > BATCH_MESSAGES_MAX {
         return Err(Failure::invalid(format!(
-            "messages: found {count}, expected 1 to {BATCH_MESSAGES_MAX} in a request"
+            "messages: found {count}, expected 1 to {BATCH_MESSAGES_MAX} messages in one publish request"
         )));
     }
     if request.first_number == 0 || request.first_number.checked_add(count as u64).is_none() {
         let found = request.first_number;
         return Err(Failure::invalid(format!(
-            "first_number: found {found}, but a producer's first message has number 1"
+            "first_number: found {found}, which is out of range; a producer numbers its messages starting at 1, and \
+             the numbers must fit into 64 bits"
         )));
     }
     let bytes: usize = request.messages.iter().map(|message| message.body.len() + headers_bytes(message)).sum();
@@ -96,7 +97,14 @@ fn headers_bytes(message: &OutgoingMessage) -> usize {
 
 /// The failure for a reply that does not match its command: a bug, or another version of the state machine.
 pub(super) fn unexpected(command: &str, reply: &Reply) -> Failure {
-    Failure::new(ErrorCode::Internal, format!("{command}: the reply {reply:?} does not belong to the command"))
+    Failure::new(
+        ErrorCode::Internal,
+        format!(
+            "{command}: internal error: the node's state machine returned the reply {reply:?}, which is the wrong \
+             kind of reply for this command; check that all nodes run the same version and, if they do, report this \
+             bug"
+        ),
+    )
 }
 
 #[cfg(test)]

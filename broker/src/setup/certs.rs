@@ -45,7 +45,10 @@ pub enum CertError {
         found: String,
     },
     /// The certificate does not name a node of the cluster.
-    #[error("peer certificate: {found}, expected exactly one URI unibus://<cluster id>/node/<id>")]
+    #[error(
+        "peer certificate: {found}, expected exactly one URI of the form unibus://<cluster id>/node/<id> among its \
+         subject alternative names; use the peer.crt that `unibus-node plan` created for the node"
+    )]
     NotAPeer {
         /// The names found.
         found: String,

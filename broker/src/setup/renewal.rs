@@ -87,7 +87,8 @@ impl CertificateSource {
             return Ok(());
         }
         Err(format!(
-            "tls.peer_cert: found node {} of cluster {}, expected node {} of cluster {cluster}; copy this node's own folder",
+            "tls.peer_cert: found node {} of cluster {} in this certificate, expected node {} of cluster {cluster}; \
+             copy this node's own folder from the output of `unibus-node plan` to this host",
             found.node, found.cluster, self.node
         ))
     }
@@ -126,7 +127,11 @@ impl CertificateSource {
         let tried = places.iter().try_for_each(|(name, trial, _)| {
             let file = files.iter().find(|file| file.name == *name).ok_or_else(|| format!("{name} is missing"))?;
             replace_file(&self.dir.join(trial), &file.content).map_err(|error| {
-                format!("{error}; under systemd, allow writing with ReadWritePaths={}", self.dir.display())
+                format!(
+                    "{error}; if the node runs under systemd, let it write its certificates by adding \
+                         ReadWritePaths={} to its unit",
+                    self.dir.display()
+                )
             })
         });
         let source = Self { files: trial.clone(), ..self.clone() };
@@ -146,16 +151,20 @@ impl CertificateSource {
     /// certificates does not include the choice of authorities.
     fn check_vouched(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
         let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
-        tls::check_peer(peer, &trusted)
-            .map_err(|error| format!("peer.crt was not issued by an authority that the node trusts: {error}"))?;
+        tls::check_peer(peer, &trusted).map_err(|error| {
+            format!(
+                "the new peer.crt was rejected, because it was not issued by an authority that the node trusts \
+                     already: {error}"
+            )
+        })?;
         let read = |file| fs::read(renewed.dir.join(file)).map_err(|error| error.to_string());
         let trust = certs::trust_name(cluster, &read(&renewed.files.peer_ca)?, &read(&renewed.files.client_ca)?);
         match certs::has_dns_name(&peer.chain[0], &trust) {
             true => Ok(()),
-            false => Err(
-                "peer.crt does not vouch for the authorities that were sent with it: it was issued for different ones"
-                    .into(),
-            ),
+            false => Err("the new peer.crt was issued for different certificate authorities than the peer-ca.crt and \
+                 client-ca.crt that were sent with it; send all files unchanged from the same run of `unibus-node \
+                 plan --renew`"
+                .into()),
         }
     }
 

@@ -225,8 +225,8 @@ fn check_sign_key(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String
     if planned == Some(key.verifying_key().to_bytes()) {
         return Ok(());
     }
-    Err("tls.sign_key: the key does not match this node's public key in cluster.node.sign_key; copy this node's own \
-         folder"
+    Err("tls.sign_key: the private key in this file does not match this node's public key (cluster.node.sign_key \
+             in node.toml); copy this node's own folder from the output of `unibus-node plan` to this host"
         .into())
 }
 

@@ -98,7 +98,10 @@ impl<E: Env> Shards<E> {
         let node = self.node();
         behind(Failure::new(
             ErrorCode::Overloaded,
-            format!("read: group {group}: node {node} is catching up, {missing} entries are missing; ask another node"),
+            format!(
+                "read: group {group}: node {node} is catching up, and must apply {missing} more log entries \
+                     before it can answer; try again, or use another node"
+            ),
         ))
     }
 

@@ -50,7 +50,8 @@ impl Budget {
             return Ok(reserved);
         }
         let message = format!(
-            "{}: {before} bytes are in flight on this node, at most {} are allowed; wait, or use another node",
+            "{}: this node is overloaded: {before} bytes are in flight, and this request would exceed the limit of \
+             {} bytes; try again later, or use another node",
             self.what, self.most
         );
         Err(Failure::new(ErrorCode::Overloaded, message).after(OVERLOADED_HINT))

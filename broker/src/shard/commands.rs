@@ -126,7 +126,10 @@ fn split(group: GroupId, committed: Committed, commands: usize) -> Vec<Result<Co
         reply if commands == 1 => vec![Ok(Committed { index, reply: Reply { at_ms: committed.reply.at_ms, reply } })],
         Some(reply::Reply::Rejected(reject)) => vec![Err(reject.into()); commands],
         _ => {
-            let message = format!("group {group}: the reply of entry {index} does not match its {commands} commands");
+            let message = format!(
+                "group {group}: internal error: log entry {index} holds a batch of {commands} commands, but \
+                     applying it did not produce one reply for each command; please report this bug"
+            );
             vec![Err(Failure::new(ErrorCode::Internal, message)); commands]
         }
     }

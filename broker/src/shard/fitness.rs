@@ -153,7 +153,12 @@ impl<E: Env> Shards<E> {
     fn catches_up(&self) -> Option<String> {
         let (votes, groups) =
             (self.inner.slots.iter().filter(|slot| slot.group.votes()).count(), self.inner.slots.len());
-        (votes < groups).then(|| format!("it is still catching up, and votes in only {votes} of {groups} groups"))
+        (votes < groups).then(|| {
+            format!(
+                "the node is still catching up after joining the cluster, and so far votes in only {votes} of \
+                 {groups} Raft groups"
+            )
+        })
     }
 
     /// Keeps the leadership of a group for `time`, whatever the ranking says.

@@ -253,7 +253,10 @@ impl<E: Env> Shards<E> {
         let declined = |why: String| {
             Failure::new(
                 ErrorCode::Overloaded,
-                format!("transfer of group {group} to node {to}: the node declines: {why}"),
+                format!(
+                    "transfer of group {group} to node {to}: node {to} declines to become the group's leader: \
+                         {why}"
+                ),
             )
         };
         let offer = LeadOffer { group: group.0, keep_ms: keep.as_millis() as u64, ..LeadOffer::default() };

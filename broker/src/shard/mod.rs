@@ -210,8 +210,8 @@ impl<E: Env> Shards<E> {
     fn no_time(&self, group: GroupId) -> Failure {
         let node = self.node();
         let message = format!(
-            "group {group}: its leader, node {node}, has just started and does not know the other nodes' clocks yet; \
-             nothing was proposed; try again"
+            "group {group}: its leader, node {node}, has just started and cannot timestamp new entries until it has \
+             compared its clock with the other nodes' clocks; nothing was written; try again in a moment"
         );
         Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT)
     }

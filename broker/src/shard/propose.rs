@@ -98,8 +98,9 @@ impl<E: Env> Shards<E> {
             Failure::new(
                 ErrorCode::OutcomeUnknown,
                 format!(
-                    "group {group}: node {} is behind: it has applied entry {applied}, and did not reach entry \
-                     {index} within {:.1} s; try again, or use another node",
+                    "group {group}: node {} is behind the group's leader: it has applied the log up to entry \
+                     {applied}, and did not reach entry {index}, which this request needs, within {:.1} s; try \
+                     again, or use another node",
                     self.node(),
                     began.elapsed().as_secs_f64()
                 ),
@@ -307,7 +308,10 @@ impl<E: Env> Shards<E> {
         let cause = self.quorum_cause(group);
         Failure::new(
             ErrorCode::NoLeader,
-            format!("group {group}: no leader within {PROPOSE_PATIENCE:?}: {cause}; nothing was proposed"),
+            format!(
+                "group {group}: no leader within {PROPOSE_PATIENCE:?}: {cause}; nothing was written to this \
+                     group's log, so it is safe to retry"
+            ),
         )
         .after(NO_LEADER_HINT)
     }
@@ -352,7 +356,11 @@ impl<E: Env> Shards<E> {
                 format!("disks are full: {}", self.full_voters(group).unwrap_or_default())
             }
             (_, true) => {
-                format!("all {all} voters are reachable from node {}, and an election is under way", self.node())
+                format!(
+                    "all {all} voters are reachable from node {}, and an election is under way to choose a new \
+                         leader",
+                    self.node()
+                )
             }
             (_, false) if up >= needed => format!(
                 "{up} of {all} voters are reachable from node {}, which is enough to elect a leader; {}",
@@ -360,7 +368,7 @@ impl<E: Env> Shards<E> {
                 self.remedy_for_silent(&lost)
             ),
             (_, false) => format!(
-                "{up} of {all} voters are reachable from node {}, {needed} are needed; {}",
+                "{up} of {all} voters are reachable from node {}, {needed} are needed to elect a leader; {}",
                 self.node(),
                 self.remedy_for_silent(&lost)
             ),

@@ -90,7 +90,7 @@ impl<E: Env> Shards<E> {
         let (taking, all) = (voters.iter().filter(has_space).count(), voters.len());
         (2 * taking <= all).then(|| {
             format!(
-                "{taking} of {all} voters have enough disk space, but {} are needed: {}",
+                "{taking} of {all} voters have enough disk space, but {} are needed to store new messages: {}",
                 all / 2 + 1,
                 self.full(&voters)
             )

@@ -96,7 +96,7 @@ fn a_node_takes_certificates_only_from_whom_it_trusts() {
     // An admin with a valid certificate for the node tries to make it trust a foreign authority.
     let mut foreign = certified(&own.out, "n1");
     foreign[0].content = certified(&other.out, "n1")[0].content.clone();
-    assert!(refused(&foreign).contains("does not vouch"));
+    assert!(refused(&foreign).contains("issued for different certificate authorities"));
 
     source.install(cluster, &certified(&own.out, "n1")).expect("taken");
     assert_ne!(prints(), before);

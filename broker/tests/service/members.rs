@@ -181,7 +181,10 @@ async fn a_node_that_still_catches_up_in_a_group_leads_none() {
     let to = TransferLeaderRequest { group: open.0, to: 4 };
     let refused = leader.transfer_leader(&Caller::Local, to).await.expect_err("it is busy");
     assert!(
-        refused.message.contains("the node declines: it is still catching up, and votes in only 2 of 3 groups"),
+        refused.message.contains(
+            "declines to become the group's leader: the node is still catching up after joining the cluster, and so \
+             far votes in only 2 of 3 Raft groups"
+        ),
         "{refused}"
     );
 }

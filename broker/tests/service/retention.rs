@@ -90,7 +90,7 @@ async fn below_the_floor_everybody_is_told_floor_and_head() {
     let gone = alice.service.fetch_range(&alice.caller, fetch(15)).await.expect_err("below the floor");
     assert_eq!(gone.code, ErrorCode::OutOfRange);
     assert_eq!(gone.facts, [("floor", "16".to_string()), ("head", "20".to_string())]);
-    assert!(gone.message.contains("timeline of ops.last reaches from 16 to 20"), "{}", gone.message);
+    assert!(gone.message.contains("log of room ops.last reaches from 16 to 20"), "{}", gone.message);
     let resume = vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 3 }];
     let request = SubscribeRequest { filter: "ops.>".into(), resume, ..SubscribeRequest::default() };
     assert_eq!(alice.subscribe_with(request).await.err().expect("below the floor").code, ErrorCode::OutOfRange);

@@ -110,7 +110,11 @@ impl Acquaintance {
             return Err(lie(&devices.user, "their key differs from the one that was seen before"));
         }
         if version < before.version {
-            let what = format!("found version {version} of their list, and version {} was seen before", before.version);
+            let what = format!(
+                "the node returned version {version} of this user's device list, although the newer version {} \
+                     was seen before",
+                before.version
+            );
             return Err(lie(&devices.user, &what));
         }
         if version == before.version && hash != before.hash {
@@ -147,7 +151,10 @@ fn place(user: &Handle) -> String {
 }
 
 fn lie(user: &Handle, what: &str) -> Error {
-    let message = format!("devices of {user}: {what}: either a node lies or it has lost data; nothing was sent");
+    let message = format!(
+        "devices of {user}: {what}. Either a node lies (it is faulty or compromised), or the cluster has lost \
+             data, for example in a restore from a backup; nothing was sent"
+    );
     Error::new(ErrorCode::Corrupt, message)
 }
 
@@ -187,7 +194,10 @@ mod tests {
         assert_eq!((known.since_ms, known.verified_ms), (NOW, None));
         let older = Acquaintance::meet(Some(known.clone()), &read(&bob, &list(&bob, 2)), NOW);
         let message = older.expect_err("a device may have been revoked since").message;
-        assert!(message.contains("found version 2 of their list, and version 3 was seen before"), "{message}");
+        assert!(
+            message.contains("version 2 of this user's device list, although the newer version 3 was seen before"),
+            "{message}"
+        );
         let ended = vec![EndedDevice { device_id: vec![1; 16].into(), reason: DeviceEnd::Revoked.into() }];
         let other = DeviceList { ended, ..list(&bob, 3) };
         let forked = Acquaintance::meet(Some(known.clone()), &read(&bob, &other), NOW);

@@ -478,5 +478,10 @@ impl<P: Platform> Actor<P> {
 /// The publisher's error, for a message that was never sent.
 fn never_sent(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
-    Error::new(code, format!("the publisher has stopped and a new one must be opened; it stopped with: {error}"))
+    Error::new(
+        code,
+        format!(
+            "this publisher has stopped after an error, so open a new publisher to continue; the error was: {error}"
+        ),
+    )
 }

@@ -208,7 +208,8 @@ impl<P: Platform> PublisherBuilder<P> {
             let step = format!("publish to {}", room.subject);
             if room.policy.is_some_and(|policy| !policy.persist) {
                 let message = format!(
-                    "{step}: found a time to live, but the room is ephemeral and stores nothing; omit the time to live"
+                    "{step}: a time to live is set, but the room is ephemeral and stores no messages that could \
+                     expire; omit the time to live"
                 );
                 return Err(Error::new(ErrorCode::Invalid, message));
             }
@@ -361,8 +362,8 @@ impl Publisher {
 
 fn not_resumable(room: &v1::Room) -> Error {
     let message = format!(
-        "publish to {}: the room is ephemeral and does not remember producers, so an earlier run cannot be \
-         continued; publish without a named or resumed producer",
+        "publish to {}: the room is ephemeral and keeps no record of what a producer has already sent, so an \
+         interrupted publish cannot be resumed; publish without a producer name or resume point",
         room.subject
     );
     Error::new(ErrorCode::Invalid, message)

@@ -61,7 +61,12 @@ impl FromStr for ResumePoint {
             let (opened_ms, before) = (number()?, number()?);
             words.next().is_none().then_some(Self { producer, opened_ms, before })
         };
-        parse().ok_or_else(|| format!("found {text:?}, expected the --resume value that an earlier run printed"))
+        parse().ok_or_else(|| {
+            format!(
+                "{text:?} is not a valid resume point; pass exactly the --resume value that the interrupted publish \
+                 command printed"
+            )
+        })
     }
 }
 
@@ -130,8 +135,9 @@ impl<P: Platform> Core<P> {
         let next = self.next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {
             let message = format!(
-                "publish to {}: the run cannot be resumed, because nodes remember a run for only a day; some of its \
-                 messages may have been stored",
+                "publish to {}: the interrupted publish cannot be resumed, because nodes remember a producer's \
+                 progress for only a day. Some of its messages may have been stored, so check the room before you \
+                 publish them again",
                 room.subject
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));

@@ -354,8 +354,8 @@ impl Window {
             // them.
             ErrorCode::OutOfOrder if reject.expected < sent.open => {
                 let message = format!(
-                    "publish: the room expects producer sequence number {}, although number {} was already answered; \
-                     open a new producer",
+                    "publish: the node asks for this producer's message number {}, although it has already answered \
+                     number {}, so it has lost track of this producer; open a new publisher to continue",
                     reject.expected,
                     sent.open - 1
                 );

@@ -112,9 +112,10 @@ impl Run {
                 let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
                 Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
             }
-            None => {
-                Err(malformed(format!("sequence {sequence} holds an entry of an unknown kind; upgrade this client")))
-            }
+            None => Err(malformed(format!(
+                "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
+                         newer version of unibus; upgrade this client"
+            ))),
         }
     }
 }

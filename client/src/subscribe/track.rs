@@ -73,7 +73,9 @@ impl Track {
         };
         if !is_right {
             let message = format!(
-                "room {room}: the node reports the subject {:?}, expected one that matches {filter}",
+                "room {room}: the node delivered messages under the subject {:?}, which does not match the \
+                 subscription's filter {filter} or differs from the subject that it reported for this room before; \
+                 use another node",
                 batch.subject
             );
             return Err(Error::new(ErrorCode::Corrupt, message));
@@ -105,8 +107,10 @@ impl Track {
                     at = end;
                 }
                 Ordering::Greater => {
-                    let message =
-                        format!("room {room} ({subject}): the node sent sequence {first}, expected {expected}");
+                    let message = format!(
+                        "room {room} ({subject}): the node skipped entries in this subscription: it sent \
+                         sequence {first}, expected {expected}; subscribe again through another node"
+                    );
                     return Err(Error::new(ErrorCode::Corrupt, message));
                 }
             }

@@ -384,7 +384,10 @@ async fn devices_are_added_and_ended_by_who_has_the_users_key() {
     assert_eq!(client.add_device(&laptop).await.unwrap().version, 2, "it is listed already");
     let other = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), laptop.clone());
     let refused = other.end_device(alice().device_id(), DeviceEnd::Revoked).await.unwrap_err();
-    assert!(refused.code == ErrorCode::Forbidden && refused.message.contains("does not have the key"), "{refused}");
+    assert!(
+        refused.code == ErrorCode::Forbidden && refused.message.contains("does not have the user key"),
+        "{refused}"
+    );
     for (reason, version) in [(DeviceEnd::Retired, 3), (DeviceEnd::Revoked, 4), (DeviceEnd::Retired, 4)] {
         assert_eq!(client.end_device(laptop.device_id(), reason).await.unwrap().version, version, "{reason:?}");
     }

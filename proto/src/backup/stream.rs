@@ -217,7 +217,7 @@ fn unreadable(path: &Path, error: io::Error) -> BackupError {
     // Those of the archive have no number.
     match error.raw_os_error() {
         Some(_) => io_at("read", path)(error),
-        None => not_a_backup(path, format!("a stream that is cut off, or data in another format ({error})")),
+        None => not_a_backup(path, format!("input that is cut off or is not a tar archive ({error})")),
     }
 }
 

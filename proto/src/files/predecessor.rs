@@ -34,8 +34,9 @@ fn find(text: &str) -> Result<SigningKey, String> {
     let [(name, secret)] = &secret[..] else {
         let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
         return Err(format!(
-            "found {} secret signing keys in its fields ({}), expected one: 64 or 128 hexadecimal digits in a field \
-             whose name contains \"sign\"",
+            "cannot tell which key to import: the file has {} secret signing keys, expected exactly one. A signing \
+             key is a JSON field whose name contains \"sign\" or \"ed25519\" but not \"pub\" or \"verify\", and \
+             whose value is 64 or 128 hexadecimal digits. The fields with such a value are: [{}]",
             secret.len(),
             names.join(", ")
         ));
@@ -87,8 +88,9 @@ mod tests {
         }
         let bad = [
             ("rubbish".into(), "not valid JSON"),
-            (format!(r#"{{"kex":"{kex}"}}"#), "found 0 secret signing keys in its fields (kex)"),
-            (format!(r#"{{"sign":"{seed}","signing":"{kex}"}}"#), "found 2 secret signing keys"),
+            (format!(r#"{{"kex":"{kex}"}}"#), "has 0 secret signing keys"),
+            (format!(r#"{{"kex":"{kex}"}}"#), "with such a value are: [kex]"),
+            (format!(r#"{{"sign":"{seed}","signing":"{kex}"}}"#), "has 2 secret signing keys"),
             (format!(r#"{{"sign":"{seed}{kex}"}}"#), "does not belong"),
             (format!(r#"{{"sign":"{seed}","sign_pub":"{kex}"}}"#), "does not belong"),
         ];

@@ -21,10 +21,14 @@ pub fn host(text: &str) -> Result<String, String> {
     if let Some((scheme, rest)) = found.split_once("://") {
         let bare = rest.split(['/', '?']).next().unwrap_or_default();
         let bare = port_of(bare).map_or(bare, |(host, _)| host);
-        return wrong(&format!("which is a URL ({scheme}), expected a DNS name or an IP address: {bare:?}"));
+        return wrong(&format!(
+            "which is a URL ({scheme}), expected a DNS name or an IP address; write {bare:?} instead"
+        ));
     }
     if let Some((user, host)) = found.split_once('@') {
-        return wrong(&format!("which names the user {user:?}, expected a DNS name or an IP address: {host:?}"));
+        return wrong(&format!(
+            "which includes the user name {user:?}, expected a DNS name or an IP address; write {host:?} instead"
+        ));
     }
     if found.contains([',', ';', ' ', '\t', '\n']) {
         return wrong("which is more than one word, expected one DNS name or IP address");
@@ -40,11 +44,14 @@ pub fn host(text: &str) -> Result<String, String> {
         && address.parse::<Ipv6Addr>().is_ok()
     {
         return wrong(&format!(
-            "which is valid only on one host, because {zone:?} names a network interface: expected a global address"
+            "which is valid only on one host, because its suffix {zone:?} names a network interface of that host; \
+             use a global IPv6 address, without the % suffix"
         ));
     }
     if let Some((host, port)) = port_of(&found) {
-        return wrong(&format!("which has a port, expected the host alone: {host:?}; give the port {port} separately"));
+        return wrong(&format!(
+            "which has a port, expected only the host; write {host:?} here, and give the port {port} separately"
+        ));
     }
     if found.contains(':') {
         return wrong("which is not an IPv6 address; expected one such as fd00::1, a DNS name or an IPv4 address");
@@ -71,8 +78,8 @@ pub fn host_port(text: &str) -> Result<String, String> {
         // The last group may have been meant as the port.
         return match found.rsplit_once(':') {
             Some((host, port)) if host.parse::<Ipv6Addr>().is_ok() && port.parse::<u16>().is_ok() => wrong(&format!(
-                "which can be read in two ways: expected [{host}]:{port} for port {port} of {host}, or \
-                 [{address}]:PORT for {address}"
+                "which can be read in two ways, because its last group may be a port: write [{host}]:{port} if you \
+                 mean port {port} of {host}, or [{address}]:PORT if all of {address} is the IPv6 address"
             )),
             _ => wrong(&format!("which has no port, expected [{address}]:PORT")),
         };
@@ -108,7 +115,8 @@ fn usable(address: IpAddr) -> Result<String, String> {
     let is_broadcast = address == IpAddr::V4(Ipv4Addr::BROADCAST);
     match address {
         _ if address.is_unspecified() => {
-            Err("which stands for all addresses of a host, expected a specific address at which others can reach it"
+            Err("which is the wildcard address that stands for all addresses of a host, expected a specific \
+                     address at which other machines can reach the host"
                 .into())
         }
         _ if address.is_multicast() || is_broadcast => {
@@ -138,7 +146,8 @@ fn name(name: String) -> Result<String, String> {
                 let decimal = decimal.map(|label| if label.is_empty() { "0" } else { label }).collect::<Vec<_>>();
                 let octal = octal.collect::<Option<Vec<String>>>().map(|octal| format!(" or {}", octal.join(".")));
                 Err(format!(
-                    "whose leading zeros are ambiguous (decimal or octal), expected {}{}",
+                    "in which numbers with leading zeros could be decimal or octal; write the address without \
+                     leading zeros, as {}{}",
                     decimal.join("."),
                     octal.unwrap_or_default()
                 ))
@@ -153,7 +162,9 @@ fn name(name: String) -> Result<String, String> {
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
     };
     if name.len() > NAME_BYTES_MAX || !labels.iter().all(is_good) {
-        return Err("expected a DNS name or an IP address: words of a-z 0-9 - separated by dots".into());
+        return Err("expected a DNS name or an IP address; a DNS name consists of labels separated by dots, and each \
+                 label has 1 to 63 letters, digits, hyphens or underscores, with no hyphen at either end"
+            .into());
     }
     Ok(name)
 }
@@ -182,10 +193,10 @@ mod tests {
     fn what_is_no_host_is_named() {
         for (text, expected) in [
             ("", "expected a DNS name or an IP address"),
-            ("10.0.0.1:7401", "has a port, expected the host alone: \"10.0.0.1\""),
+            ("10.0.0.1:7401", "has a port, expected only the host; write \"10.0.0.1\""),
             ("[::1]:7401", "has a port"),
-            ("https://n1:7400/x", "a URL (https), expected a DNS name or an IP address: \"n1\""),
-            ("root@10.0.0.1", "names the user \"root\""),
+            ("https://n1:7400/x", "a URL (https), expected a DNS name or an IP address; write \"n1\" instead"),
+            ("root@10.0.0.1", "includes the user name \"root\""),
             ("a,b", "more than one word"),
             ("10.0.0.0/8", "a network"),
             ("*.example.org", "a pattern"),
@@ -194,12 +205,12 @@ mod tests {
             ("255.255.255.255", "multicast or broadcast"),
             ("10.0.0.256", "four numbers from 0 to 255"),
             ("10.0.1", "four numbers from 0 to 255"),
-            ("010.0.0.1", "expected 10.0.0.1 or 8.0.0.1"),
+            ("010.0.0.1", "without leading zeros, as 10.0.0.1 or 8.0.0.1"),
             ("fe80::1%eth0", "valid only on one host"),
             ("fd00::g", "not an IPv6 address"),
             ("büro.example.org", "non-ASCII character 'ü'"),
-            ("-a.example.org", "words of a-z"),
-            ("a..b", "words of a-z"),
+            ("-a.example.org", "labels separated by dots"),
+            ("a..b", "labels separated by dots"),
         ] {
             let error = host(text).unwrap_err();
             assert!(error.contains(expected) && error.contains(&format!("{text:?}")), "{text}: {error}");
@@ -228,7 +239,7 @@ mod tests {
             ("n1:", "whose port is \"\""),
             ("n1:0", "whose port is \"0\""),
             ("n1:70000", "whose port is \"70000\""),
-            ("fd00::1:7400", "[fd00::1]:7400 for port 7400 of fd00::1, or [fd00::1:7400]:PORT"),
+            ("fd00::1:7400", "[fd00::1]:7400 if you mean port 7400 of fd00::1, or [fd00::1:7400]:PORT"),
             ("fd00::1:2:3:4:5:6", "two ways"),
             ("::abcd", "no port, expected [::abcd]:PORT"),
             ("10.0.0.256:7400", "four numbers"),

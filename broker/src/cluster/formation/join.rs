@@ -97,7 +97,11 @@ impl<E: Env> Formation<E> {
             if moved == groups.len() {
                 return;
             }
-            let mut what = format!("the groups to catch up: so far, this node votes in {moved} of {}", groups.len());
+            let mut what = format!(
+                "the groups to catch up: this node is still copying the cluster's data, and so far votes in \
+                     {moved} of {} Raft groups",
+                groups.len()
+            );
             if let Some(own) = self.plan.node(self.identity.node)
                 && !groups.iter().any(Group::is_initialized)
             {

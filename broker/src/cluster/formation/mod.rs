@@ -45,10 +45,10 @@ pub enum FormationError {
     Identity(#[from] IdentityError),
     /// The directory is not the one that the cluster knows.
     #[error(
-        "data directory {}: this directory is new or was wiped. Node {formed_by} belongs to a formed cluster in which \
-         node {node} has another directory, so this node must not vote under the old id. Put the lost directory back, \
-         or create a new node with `unibus-node plan --add` and run `unibusctl node replace {node} --with NEW`. The \
-         other nodes keep working as long as they are a majority",
+        "data directory {}: this directory is new or was wiped. Node {formed_by} reports that the cluster already \
+         exists and that node {node} used another directory. A node that has lost its data must not vote under its \
+         old id. Put the lost directory back, or create a new node with `unibus-node plan --add NEW --host HOST` and \
+         run `unibusctl node replace {node} --with NEW`. The other nodes keep working as long as they are a majority",
         path.display()
     )]
     NotOurs {
@@ -61,8 +61,9 @@ pub enum FormationError {
     },
     /// The node was started with another plan than the one in its promise.
     #[error(
-        "data directory {}: it was first used with another plan; start the node with the configuration that it was \
-         first started with, or give it an empty directory if that cluster never formed",
+        "data directory {}: this directory was first used with another plan, that is, with a different [cluster] \
+         section in node.toml. Start the node with its original node.toml. If the original cluster never formed, you \
+         can give the node an empty data directory instead",
         .0.display()
     )]
     OtherPlan(PathBuf),

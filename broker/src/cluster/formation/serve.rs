@@ -21,7 +21,10 @@ impl<E: Env> Formation<E> {
         known: Option<bool>,
     ) -> Result<(), String> {
         let other = |expected: &str| {
-            Err(format!("directory: node {peer} uses the data directory with id {directory}, expected {expected}"))
+            Err(format!(
+                "directory: node {peer} was refused because it uses the data directory with id {directory}, \
+                     expected {expected}; that node's data directory may have been wiped or replaced"
+            ))
         };
         match (purpose, known, self.promise()) {
             (Purpose::Formation(_) | Purpose::Join(_), ..) | (_, Some(true), _) => Ok(()),
@@ -84,7 +87,8 @@ impl<E: Env> Formation<E> {
         }
         if peer != self.plan.initializer() {
             return refused(format!(
-                "it is waiting for node {}, which is the node that initializes the cluster",
+                "it accepts an invitation to form the cluster only from node {}, which is the node that initializes \
+                 the cluster",
                 self.plan.initializer()
             ));
         }
@@ -95,9 +99,10 @@ impl<E: Env> Formation<E> {
             Some(promise) if promise.initializer == initializer => {}
             Some(promise) => {
                 return refused(format!(
-                    "it agreed to form the cluster when node {peer} had the data directory with id {}, but that node \
-                     now has {initializer}; put the lost directory back, or empty the directories of all nodes if the \
-                     cluster never formed",
+                    "it agreed to form the cluster when node {peer} had the data directory with id {}, but node \
+                     {peer} now has a different data directory, with id {initializer}. Put the original directory of \
+                     node {peer} back or, if the cluster never formed, empty the data directories of all nodes and \
+                     start them again",
                     promise.initializer
                 ));
             }

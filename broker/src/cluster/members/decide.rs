@@ -132,13 +132,15 @@ fn to_leave(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BT
         let successor = wanted.leaving.get(node).copied().flatten();
         if let Some(successor) = successor.filter(|successor| !voters.contains(successor)) {
             waits.get_or_insert(Decision::Wait(format!(
-                "node {node} stays a member until node {successor} has become a voter"
+                "the removal of node {node} is waiting until its replacement, node {successor}, has caught up and \
+                 become a voter"
             )));
             continue;
         }
         if *node == leader && alive.len() > 1 {
             waits.get_or_insert(Decision::Wait(format!(
-                "node {node} still leads the group and must hand over the leadership first"
+                "node {node} still leads the group, and will be removed once it has handed the leadership to another \
+                 node"
             )));
             continue;
         }
@@ -159,7 +161,8 @@ fn change(
         let live = set.intersection(alive).count();
         if !has_live_majority(set, alive) {
             let text = format!(
-                "only {live} of the voters {} are reachable, but {} are needed; start the others",
+                "only {live} of the voters {} are reachable, but {} are needed to change the group's members; start \
+                 the nodes that are down",
                 join(set),
                 set.len() / 2 + 1
             );

@@ -123,7 +123,11 @@ fn what_a_crash_left_joint_is_ended_first() {
 fn no_change_leaves_a_group_without_a_live_majority() {
     let rows = [row(1, VOTER, 0), row(2, NodeState::Removing, 0), row(3, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2]));
-    assert_eq!(told, ["only 1 of the voters 1, 3 are reachable, but 2 are needed; start the others"]);
+    assert_eq!(
+        told,
+        ["only 1 of the voters 1, 3 are reachable, but 2 are needed to change the group's members; start the \
+          nodes that are down"]
+    );
     let rows = [row(1, VOTER, 0), row(2, VOTER, 0), row(3, NodeState::Removing, 0)];
     assert_eq!(story(&rows, group([1, 2, 3]), 1, &ids([1, 2])), ["+[] -[3]"]);
 }
@@ -132,7 +136,10 @@ fn no_change_leaves_a_group_without_a_live_majority() {
 fn who_leads_hands_over_before_it_leaves() {
     let rows = [row(1, NodeState::Removing, 0), row(2, VOTER, 0), row(3, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 3]));
-    assert_eq!(told, ["node 1 still leads the group and must hand over the leadership first"]);
+    assert_eq!(
+        told,
+        ["node 1 still leads the group, and will be removed once it has handed the leadership to another node"]
+    );
     assert_eq!(story(&rows, group([1, 2, 3]), 2, &ids([1, 2, 3])), ["+[] -[1]"]);
 }
 

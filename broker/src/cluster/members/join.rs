@@ -84,9 +84,9 @@ impl<E: Env> Members<E> {
                 refused(removed_text(peer, row))
             }
             Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => refused(format!(
-                "node {peer} is a member with another directory. This data directory is new or was wiped, so the node \
-                 must not vote under the old id. Create a new node with `unibus-node plan --add`, then run `unibusctl \
-                 node replace {peer} --with NEW`"
+                "node {peer} is a member with another directory: the data directory that it uses now is new or was \
+                 wiped, and a node that has lost its data must not vote under its old id. Create a new node with \
+                 `unibus-node plan --add NEW --host HOST`, then run `unibusctl node replace {peer} --with NEW`"
             )),
             Some(_) => {
                 let message = String::new();

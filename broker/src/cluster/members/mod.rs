@@ -142,7 +142,8 @@ impl<E: Env> Members<E> {
             Some(row) if directory_of(row) == Some(directory) => Standing::Member,
             Some(_) => Standing::Refused(format!(
                 "directory: node {peer} uses the data directory with id {directory}, but the cluster has recorded a \
-                 different id for that node"
+                 different id for that node's data directory, so the directory was wiped or replaced; put the \
+                 original directory back, or replace the node with `unibusctl node replace`"
             )),
         }
     }

@@ -74,8 +74,10 @@ async fn round<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> 
         let gone = Command::NodeGone(NodeGone { node_id: node.0 });
         match shards.propose_and_see(GroupId::META, gone).await {
             Ok(_) => tracing::info!(%node, "the node has been removed from all groups"),
-            Err(failure) => moving
-                .push(format!("meta: node {node} has left all groups, but that could not be recorded yet: {failure}")),
+            Err(failure) => moving.push(format!(
+                "meta: node {node} has left all Raft groups, but the cluster could not record its removal \
+                         yet, and will retry automatically: {failure}"
+            )),
         }
     }
     moving

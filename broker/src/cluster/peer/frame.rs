@@ -8,7 +8,9 @@ pub const PREFIX_BYTES: usize = 4;
 
 /// A length above the limit: the rest of the stream cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("received a frame of {found} bytes, expected at most {PEER_FRAME_BYTES_MAX}")]
+#[error(
+    "another node sent a frame of {found} bytes, but frames between nodes are limited to {PEER_FRAME_BYTES_MAX} bytes"
+)]
 pub struct FrameTooLong {
     /// The length found.
     pub found: usize,

@@ -169,7 +169,8 @@ impl Link {
         }
         if state.waiting.len() >= IN_FLIGHT_MAX {
             return Err(LinkError::NotSent(format!(
-                "{IN_FLIGHT_MAX} requests to node {} are already in flight, which is the limit",
+                "the request was not sent: {IN_FLIGHT_MAX} requests to node {} are already in flight, which is the \
+                 limit",
                 self.peer
             )));
         }

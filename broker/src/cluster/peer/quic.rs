@@ -189,7 +189,12 @@ impl Inner {
             ));
         }
         if name.node == self.node {
-            return Err(format!("the peer presented a certificate of node {}, which is this node's own id", name.node));
+            return Err(format!(
+                "the other end of the connection presented the certificate of node {}, which is this node's own \
+                     id. Either a peer address in node.toml leads back to this node, or two hosts run copies of the \
+                     same node folder; check the peer addresses, and give each host its own folder",
+                name.node
+            ));
         }
         Ok(name.node)
     }

@@ -225,8 +225,9 @@ async fn keep<E: Env>(
 pub fn refusal<E: Env>(shards: &Shards<E>, group: GroupId) -> Failure {
     let (node, cause) = (shards.node(), shards.quorum_cause(group));
     let message = format!(
-        "ephemeral rooms: node {node} has not heard from the leader of group {group} for {LEASE:?} ({cause}), so it \
-         cannot tell who may read and publish; nothing was sent; use another node"
+        "ephemeral rooms: node {node} has not heard from the leader of group {group} for {LEASE:?} ({cause}), so its \
+         copy of the access rights may be outdated, and it cannot tell who may read and publish; nothing was sent; \
+         use another node"
     );
     Failure::new(ErrorCode::NoLeader, message).after(PAUSE)
 }

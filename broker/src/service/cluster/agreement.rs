@@ -78,8 +78,8 @@ impl<E: Env> Service<E> {
             }
             Verdict::Other => {
                 let why = format!(
-                    "{differences}: this node's state differs from the majority's; start it again, and it will copy \
-                     their state"
+                    "{differences}: this node's state differs from the majority's, so the node is stopping; start it \
+                     again, and it will replace its copy of the data with the majority's"
                 );
                 return replica.distrust(why, true).await;
             }
@@ -94,8 +94,8 @@ impl<E: Env> Service<E> {
             && since.elapsed() >= UNDECIDED_MAX
         {
             let why = format!(
-                "{differences}: no state has a majority; start all nodes so that a majority can decide \
-                               which state is correct"
+                "{differences}: the nodes' copies of the data differ, and no state has a majority among the nodes \
+                 that are running; start all nodes so that a majority can decide which copy is correct"
             );
             replica.distrust(why, false).await;
         }

@@ -165,7 +165,10 @@ impl<E: Env> Service<E> {
 }
 
 fn failed(why: &str) -> Failure {
-    Failure::new(ErrorCode::Overloaded, format!("{why}; run the same command again; the data received so far is kept"))
+    Failure::new(
+        ErrorCode::Overloaded,
+        format!("{why}; run the same backup command again to continue; the data received so far is kept"),
+    )
 }
 
 /// The next request; `None` after the last one.

@@ -115,8 +115,9 @@ impl<E: Env> Service<E> {
             return Ok(());
         }
         Err(Failure::forbidden(format!(
-            "remove node {leaving}: the nodes {} would remain, but only {} are reachable and a majority is needed; \
-             start the others first, or replace the node with `unibusctl node replace`",
+            "remove node {leaving}: the nodes {} would remain, but only {} of them are reachable, and a majority is \
+             needed; start the nodes that are down first, or use `unibusctl node replace` to replace node {leaving} \
+             instead",
             join(&after),
             alive.len()
         )))
@@ -140,8 +141,9 @@ impl<E: Env> Service<E> {
         Failure::new(
             ErrorCode::Invalid,
             format!(
-                "{what}: node {node:?} has not asked to join the cluster ({asking}); create it with `unibus-node plan \
-                 --add {node}`, start it with its folder, and run this again"
+                "{what}: node {node:?} has not asked to join the cluster ({asking}). A new node asks to join when it \
+                 starts: create its folder with `unibus-node plan --add {node} --host HOST`, start the node from \
+                 that folder, and run this command again"
             ),
         )
     }

@@ -71,7 +71,8 @@ fn log_time(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
         names => format!("check the clocks of {names}"),
     };
     let text = format!(
-        "log time of {} is {most} s ahead of most clocks: nothing expires by age until they agree; {clocks}",
+        "log time of {} is {most} s ahead of most nodes' clocks. Log time is the timestamp that a group gives to new \
+         entries, and it never goes back. Until the clocks catch up, nothing expires by age; {clocks}",
         name_groups(&found, groups.len())
     );
     problems.insert((Severity::Degraded, text));
@@ -123,9 +124,9 @@ fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut P
         let Some(longest) = seconds.into_iter().max() else { continue };
         let (name, from, address) = (&node.name, &leader.name, &node.peer_address);
         let text = format!(
-            "{name} has received no entries of {} from {from} for {longest} s, although it is reachable. {from} sends \
-             them to {address}; compare that address with `listen.peer` in the node.toml of {name}, and check the \
-             network between the two nodes",
+            "{name} has received no entries of {} from the leader {from} for {longest} s, although {name} is \
+             reachable. {from} sends log entries to {address}; compare that address with `listen.peer` in the \
+             node.toml of {name}, and check the network between the two nodes",
             name_groups(&groups, all)
         );
         problems.insert((Severity::Degraded, text));
@@ -152,8 +153,8 @@ fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problem
     for (index, by_hash) in hashes.iter().filter(|(_, by_hash)| by_hash.len() > 1) {
         let sides: Vec<String> = by_hash.values().map(|names| names.join("+")).collect();
         let text = format!(
-            "replicas of group {group} differ at entry {index}: {}; nodes whose state differs from the majority's \
-             stop by themselves; start them again",
+            "replicas of group {group} differ at entry {index}: {}. A node whose data differs from the majority's \
+             stops by itself; start that node again, and it will copy the data from the majority",
             sides.join(" against ")
         );
         problems.insert((Severity::Damage, text));
@@ -245,7 +246,9 @@ mod tests {
         nodes[0].replicas[0].followers = vec![follower(2, 200), follower(3, 12_400)];
         nodes[2].peer_address = "10.0.0.3:7401".into();
         let found = problems(&nodes).join("\n");
-        for part in ["n3 has received no entries of group meta from n1 for 12 s", "10.0.0.3:7401", "`listen.peer`"] {
+        for part in
+            ["n3 has received no entries of group meta from the leader n1 for 12 s", "10.0.0.3:7401", "`listen.peer`"]
+        {
             assert!(found.contains(part), "{found:?} lacks {part:?}");
         }
         nodes[2].reachable = false;
@@ -258,8 +261,9 @@ mod tests {
         nodes[2].replicas[0].log_time_ahead_ms = 7_197_400;
         (nodes[1].clock_offset_ms, nodes[2].clock_offset_ms) = (7_200_000, 12);
         let found = problems(&nodes).join("\n");
-        let expected =
-            "is 7197 s ahead of most clocks: nothing expires by age until they agree; check the clocks of n2";
+        let expected = "is 7197 s ahead of most nodes' clocks. Log time is the timestamp that a group gives to \
+                        new entries, and it never goes back. Until the clocks catch up, nothing expires by age; \
+                        check the clocks of n2";
         assert!(found.contains(expected), "{found:?} lacks {expected:?}");
         nodes[1].clock_offset_ms = 3;
         assert!(problems(&nodes).join("\n").contains("passes by itself"));

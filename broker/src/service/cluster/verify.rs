@@ -31,7 +31,8 @@ impl<E: Env> Service<E> {
             Ok(index) => index,
             Err(failure) => {
                 let missing = vec![format!(
-                    "group {group}: cannot determine a log index for the comparison: {}",
+                    "group {group}: the replicas were not compared, because the node could not determine a common \
+                     log position at which to compare them: {}",
                     failure.message
                 )];
                 return GroupVerification { group: group.0, missing, ..GroupVerification::default() };
@@ -88,12 +89,16 @@ impl<E: Env> Service<E> {
         let Ok(replica) = self.shards().group(group) else { return absent("it does not have the group".into()) };
         if let Err(behind) = replica.wait_applied(index, PATIENCE).await {
             return absent(format!(
-                "it has only applied entry {}, and did not reach entry {index} within {PATIENCE:?}",
+                "the node is too far behind to be compared: it has only applied entry {} of the log, and did not \
+                 reach entry {index} within {PATIENCE:?}; verify again when it has caught up",
                 behind.applied
             ));
         }
         let Some(hash) = replica.state_hash_at(index) else {
-            return absent(format!("it skipped entry {index} by installing a snapshot; verify again"));
+            return absent(format!(
+                "the node caught up from a snapshot and skipped log entry {index}, at which the replicas are \
+                     compared; run the verification again"
+            ));
         };
         let segments = replica.sealed_segments().into_iter().map(|segment| SealedSegment {
             id: segment.id,

@@ -41,7 +41,8 @@ impl Caller {
         match self {
             Self::User { handle, device, .. } => Ok((handle, *device)),
             Self::Local => Err(Failure::forbidden(
-                "this request needs a signed-in user, but the local socket has no user; sign in on the client port",
+                "this request needs a signed-in user, but it came through the node's local Unix socket, where \
+                 callers do not sign in; connect to the client port and sign in there",
             )),
         }
     }
@@ -157,7 +158,8 @@ impl<E: Env> Service<E> {
         let found = renewed.user()?;
         if found != (user, device) {
             let message = format!(
-                "token: it belongs to device {} of {}, expected device {device} of {user}, which opened the stream",
+                "token: the new token belongs to device {} of user {}, but this stream was opened by device {device} \
+                 of user {user}; renew the stream with a token of the device that opened it",
                 found.1, found.0
             );
             return Err(Failure::unauthenticated(message));
@@ -226,7 +228,8 @@ impl<E: Env> Service<E> {
         if token.len() > TOKEN_BYTES_MAX {
             let found = token.len();
             return Err(Failure::unauthenticated(format!(
-                "token: found {found} bytes, at most {TOKEN_BYTES_MAX} are allowed"
+                "token: found {found} bytes, but a sign-in token has at most {TOKEN_BYTES_MAX} bytes; sign in again, \
+                 and send the token unchanged"
             )));
         }
         let claims = Token::decode(token).ok().and_then(|token| token.claims);

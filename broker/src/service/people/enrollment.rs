@@ -41,8 +41,9 @@ impl<E: Env> Service<E> {
         let attended = token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
         let attended = attended.ok_or_else(|| {
             Failure::unauthenticated(
-                "enroll: this token is not in use. A join token is valid for one host, and only while the command \
-                 that created it is running; create a new one with: unibusctl node join-token create",
+                "enroll: this token is not in use, so this host cannot join the cluster with it. A join token is \
+                 valid for one host, and only while the command that created it is running; create a new one with: \
+                 unibusctl node join-token create",
             )
         })?;
         attended.application = Some(application);
@@ -62,8 +63,8 @@ impl<E: Env> Service<E> {
         let mut enrollments = self.enrollments();
         if enrollments.0.len() >= TOKENS_MAX && !enrollments.0.contains_key(&id) {
             return Err(Failure::invalid(format!(
-                "serve a join token: this node has reached its limit of {TOKENS_MAX} active tokens; stop the \
-                 `join-token create` commands that are still waiting for hosts"
+                "create a join token: this node has reached its limit of {TOKENS_MAX} active tokens; stop the \
+                 `unibusctl node join-token create` commands that are still waiting for hosts"
             )));
         }
         let attended = now::<E>();
@@ -89,7 +90,10 @@ fn letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Lette
     let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a Letter message")))?;
     let found = letter.payload.len() + letter.mac.len();
     match found > bytes_max {
-        true => Err(Failure::invalid(format!("{what}: found {found} bytes, at most {bytes_max} are allowed"))),
+        true => Err(Failure::invalid(format!(
+            "{what}: found {found} bytes in this request field, but at most {bytes_max} are allowed when a host \
+                 joins the cluster"
+        ))),
         false => Ok(letter),
     }
 }

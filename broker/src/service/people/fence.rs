@@ -60,9 +60,11 @@ impl<E: Env> Service<E> {
         let changed = AccessChanged { principal, version, status, role, key_fingerprint, grants, user_key };
         match self.shards().propose(shard, Command::AccessChanged(changed)).await {
             Ok((index, _)) => Ok(GroupPosition { group: shard.0, index }),
-            Err(failure) => {
-                Err(format!("shard {shard} has not recorded the change yet, but will do so later: {}", failure.message))
-            }
+            Err(failure) => Err(format!(
+                "shard {shard} has not recorded the change of access rights yet, so the old rights may still \
+                         apply to its rooms; the cluster will retry automatically: {}",
+                failure.message
+            )),
         }
     }
 
@@ -80,7 +82,8 @@ impl<E: Env> Service<E> {
             if left.is_zero() {
                 let name = self.name_of(node);
                 return Some(format!(
-                    "{name} has not confirmed the change within {LEASE:?}: the node is down or cut off"
+                    "{name} has not confirmed the change of access rights within {LEASE:?}: that node is down or \
+                     cannot be reached"
                 ));
             }
             let confirm = Confirm { positions: positions.to_vec() };

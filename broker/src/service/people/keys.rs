@@ -204,7 +204,9 @@ impl<E: Env> Service<E> {
     fn by_shard<T>(&self, all: Vec<T>, device: impl Fn(&T) -> Option<&DeviceName>) -> Outcome<ByShard<T>> {
         if all.is_empty() || all.len() > DEVICES_PER_REQUEST_MAX {
             let found = all.len();
-            return Err(Failure::invalid(format!("devices: found {found}, expected 1 to {DEVICES_PER_REQUEST_MAX}")));
+            return Err(Failure::invalid(format!(
+                "devices: found {found}, expected 1 to {DEVICES_PER_REQUEST_MAX} devices in one request"
+            )));
         }
         let mut parts = ByShard::<T>::new();
         for (place, one) in all.into_iter().enumerate() {

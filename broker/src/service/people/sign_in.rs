@@ -93,8 +93,9 @@ impl<E: Env> Service<E> {
         }
         let _permit = self.inner.sign_ins_elsewhere.try_acquire().map_err(|_| {
             let message = format!(
-                "sign-in: {ELSEWHERE_MAX} sign-ins are already waiting for other nodes; try again, \
-                                   or sign in at {name}"
+                "sign-in: this node must forward the sign-in to {name}, which issued the challenge, but \
+                 {ELSEWHERE_MAX} sign-ins are already waiting for other nodes, which is the limit; try again, or \
+                 sign in directly at {name}"
             );
             Failure::new(ErrorCode::Overloaded, message).after(ELSEWHERE_HINT)
         })?;
@@ -120,7 +121,8 @@ impl<E: Env> Service<E> {
         let claims: TokenClaims = signed.decode_unverified()?;
         if !self.challenges().take(now::<E>(), &claims.nonce) {
             return Err(Failure::unauthenticated(format!(
-                "sign-in: the nonce is unknown, used or expired at node {}; ask for a new challenge",
+                "sign-in: the nonce is unknown, used or expired at node {}; each sign-in needs a fresh nonce, so ask \
+                 for a new challenge and sign in with the nonce that it contains",
                 self.node()
             )));
         }
@@ -139,15 +141,17 @@ impl<E: Env> Service<E> {
         if claims.node_id != self.node().0 {
             let (found, own) = (claims.node_id, self.node());
             return Err(Failure::unauthenticated(format!(
-                "claims: found node {found}, expected {own}, which issued the nonce"
+                "claims: found node {found} in the node_id of the sign-in claims, expected {own}, the node that \
+                 issued the challenge; copy node_id from the challenge"
             )));
         }
         check_lifetime(claims.issued_ms, claims.expires_ms)?;
         let now_ms = self.now_ms();
         if claims.issued_ms > now_ms + CLAIMS_AHEAD_MS_MAX || claims.expires_ms <= now_ms {
             return Err(Failure::unauthenticated(format!(
-                "claims: found a token valid from {} to {}, expected one that is valid now ({now_ms} by this node's \
-                 clock); use the challenge's now_ms when your clock is off",
+                "claims: the requested token would be valid from {} to {}, but this node's clock shows {now_ms} (all \
+                 in Unix milliseconds); if your clock is wrong, compute issued_ms and expires_ms from the now_ms \
+                 field of the sign-in challenge",
                 claims.issued_ms, claims.expires_ms
             )));
         }
@@ -187,7 +191,8 @@ impl<E: Env> Service<E> {
         });
         let bundle = found.ok_or_else(|| {
             Failure::invalid(format!(
-                "bundles: none belongs to device {device}, which is signing in; send its bundle with the device list"
+                "bundles: the sign-in request contains no bundle (signed public keys) for device {device}, which is \
+                 signing in; send that device's bundle together with the device list"
             ))
         })?;
         let key = verify_bundle(cluster, bundle, user, &user_key)?.bundle.ed25519_key;
@@ -241,7 +246,8 @@ pub(in crate::service) fn check_lifetime(issued_ms: u64, expires_ms: u64) -> Out
     match expires_ms.checked_sub(issued_ms) {
         Some(1..) if expires_ms - issued_ms <= longest => Ok(()),
         _ => Err(Failure::unauthenticated(format!(
-            "claims: found a token valid from {issued_ms} to {expires_ms}, expected a lifetime of 1 to {longest} ms"
+            "claims: found a token valid from {issued_ms} to {expires_ms} (Unix milliseconds), expected a lifetime \
+             of 1 to {longest} ms; set expires_ms within that range after issued_ms"
         ))),
     }
 }

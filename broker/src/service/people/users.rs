@@ -93,8 +93,9 @@ impl<E: Env> Service<E> {
         self.check_admin(caller, "change the key of a user").await?;
         let (admin, device) = caller.user().map_err(|_| {
             Failure::forbidden(
-                "change the key of a user: an admin must sign the change, and the local socket has no key to sign \
-                 with; add an admin with `unibus-node admin add`, and run `unibusctl user rekey` as that admin",
+                "change the key of a user: an admin must sign the change, but requests through the node's local Unix \
+                 socket have no signing key; add an admin with `unibus-node admin add`, and run `unibusctl user \
+                 rekey` as that admin",
             )
         })?;
         check::request_id(&request.request_id)?;
@@ -146,7 +147,8 @@ impl<E: Env> Service<E> {
             }
         }
         let message = format!(
-            "shard {home} has not yet deactivated the devices that belong to the previous key of {handle}; try again"
+            "the key of user {handle} was replaced, but shard {home} has not yet deactivated the devices that belong \
+             to the previous key; try again in a moment"
         );
         Err(Failure::new(ErrorCode::NoLeader, message))
     }

@@ -126,7 +126,8 @@ impl<E: Env> Service<E> {
         }
         let (user, _) = caller.user()?;
         Err(Failure::forbidden(format!(
-            "publish to room {room}: {user} is a reader; ask an admin of the room for the role member"
+            "publish to room {room}: {user} is a reader in this room, and readers may not publish; ask an admin of \
+             the room to give you the role `member`"
         )))
     }
 

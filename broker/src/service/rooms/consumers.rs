@@ -118,8 +118,11 @@ impl<E: Env> Service<E> {
         if !known.iter().any(|consumer| consumer.name == name.as_str()) {
             return Ok(false);
         }
-        self.needs_level(&format!("consumer {name}: changing individual settings or the position"), WAITS_LEVEL)
-            .await?;
+        self.needs_level(
+            &format!("consumer {name}: changing individual settings or the position of an existing consumer"),
+            WAITS_LEVEL,
+        )
+        .await?;
         Ok(true)
     }
 
@@ -256,7 +259,10 @@ impl<E: Env> Service<E> {
         let fetch_id = self.known_fetch_id(fetch_id);
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
-            let why = format!("count_max: found {count_max}, expected 1 to {BATCH_MESSAGES_MAX}");
+            let why = format!(
+                "count_max: found {count_max}, expected 1 to {BATCH_MESSAGES_MAX} as the maximum number of \
+                     messages to fetch"
+            );
             return Err(Failure::invalid(why));
         }
         let asked = self.asked(caller, room.as_ref(), &name).await?;

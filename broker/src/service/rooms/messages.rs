@@ -80,8 +80,8 @@ impl<E: Env> Service<E> {
         }
         if access.row.until_acked && request.messages.iter().any(|message| message.part) {
             return Err(Failure::invalid(format!(
-                "publish: {} is a work queue (`--retain work`) and cannot store files; put the blob \
-                 into another room, and publish its id here",
+                "publish: {} is a work queue (`--retain work`) and cannot store files; upload the file to another \
+                 room, and publish a message with the file's id to the work queue",
                 access.row.subject
             )));
         }
@@ -219,12 +219,15 @@ fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
         true => "earlier entries are not kept; start from the earliest",
         false => "the room has not reached that sequence; start from the latest",
     };
-    let message = format!("the timeline of {subject} {reaches}, but the request asks for sequence {from}: {remedy}");
+    let message = format!("the request asks for sequence {from}, but the log of room {subject} {reaches}: {remedy}");
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)
 }
 
 fn undecodable(sequence: Sequence, error: &prost::DecodeError) -> Failure {
-    let message = format!("entry {sequence} cannot be decoded: {error}; read from another node");
+    let message = format!(
+        "the room's entry with sequence number {sequence} cannot be decoded on this node: {error}; read from \
+             another node"
+    );
     Failure::new(ErrorCode::Corrupt, message)
 }
 

@@ -104,8 +104,12 @@ impl<E: Env> Service<E> {
     /// the caller may not read, and its subject must not be disclosed.
     fn subject_of(&self, room: RoomId) -> Outcome<Subject> {
         let row = self.shards().meta().view(|machine| machine.directory(room));
-        let row =
-            row.ok_or_else(|| Failure::invalid("page_token: the token is unknown; list again from the first page"))?;
+        let row = row.ok_or_else(|| {
+            Failure::invalid(
+                "page_token: the token is unknown; request the list again from the first page, with an empty \
+                     page_token",
+            )
+        })?;
         Ok(row.subject.parse()?)
     }
 
@@ -236,7 +240,10 @@ impl<E: Env> Service<E> {
         if until_acked {
             self.needs_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL).await?;
             if !policy.persist {
-                return Err(Failure::invalid("policy: an ephemeral room keeps no entries; do not set until_acked"));
+                return Err(Failure::invalid(
+                    "policy: until_acked keeps messages until they are acknowledged, but an ephemeral room \
+                         stores no messages; do not set until_acked, or use a stored room",
+                ));
             }
         }
         match policy {
@@ -256,13 +263,15 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         if actor != user {
             return Err(Failure::forbidden(format!(
-                "roster event: found actor {actor}, expected {user}, who is signed in"
+                "roster event: this change to the room's members or settings names {actor} as its author (actor), \
+                 but the signed-in user is {user}; users can submit only their own changes"
             )));
         }
         self.standing(user, device).await?;
         if self.known_user(user)?.user_key != proof.user_key {
             return Err(Failure::forbidden(format!(
-                "roster event: the user key in its proof differs from the key that the cluster has for {user}"
+                "roster event: the user key sent with this change to the room's members or settings differs from the \
+                 key that the cluster has for {user}; sign the change with that user's current identity"
             )));
         }
         Ok(())
@@ -277,8 +286,8 @@ impl<E: Env> Service<E> {
         let found = sha256(&self.known_user(&user)?.user_key);
         if event.subject_key_fingerprint != found[..] {
             let message = format!(
-                "add {user}: the pinned key fingerprint does not match the user's current key; fetch the user \
-                         again"
+                "add {user}: the key fingerprint in the request does not match the user's current key, which may \
+                 have been replaced; look up the user again, and repeat the request with the current fingerprint"
             );
             return Err(Failure::new(ErrorCode::Invalid, message));
         }
@@ -287,5 +296,10 @@ impl<E: Env> Service<E> {
 }
 
 fn proof(actor: &Option<ActorProof>) -> Outcome<&ActorProof> {
-    actor.as_ref().ok_or_else(|| Failure::invalid("actor: not set, expected user key and device bundle of the signer"))
+    actor.as_ref().ok_or_else(|| {
+        Failure::invalid(
+            "actor: not set; this field must contain the public user key and the device bundle (signed device keys) \
+             of the user who signed the request",
+        )
+    })
 }

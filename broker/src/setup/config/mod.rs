@@ -240,7 +240,8 @@ fn read_token(path: &Path) -> Result<[u8; 32], String> {
     let token = text.trim();
     if token.len() < TOKEN_BYTES_MIN || token.contains(char::is_whitespace) {
         return Err(format!(
-            "admin.token_file: {}: expected one word of at least {TOKEN_BYTES_MIN} characters: openssl rand -hex 32",
+            "admin.token_file: {}: expected one word of at least {TOKEN_BYTES_MIN} characters in this file, as the \
+             bearer token for the admin port; generate one with: openssl rand -hex 32",
             path.display()
         ));
     }

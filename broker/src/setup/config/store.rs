@@ -96,8 +96,9 @@ impl StoreSection {
         };
         if reserve_bytes < wal_file_bytes {
             return wrong(format!(
-                "at least store.wal_file_bytes, which is {wal_file_bytes}, because the node cannot even record a vote \
-                 without space for another log file; omit the key to reserve at least {RESERVE_FILES} files"
+                "at least store.wal_file_bytes, which is {wal_file_bytes}. The disk reserve must have room for one \
+                 more write-ahead log file, or a node with a full disk cannot even record its vote in an election. \
+                 Raise store.disk_reserve_bytes, or omit it to reserve space for at least {RESERVE_FILES} such files"
             ));
         }
         if reserve_bytes > low_bytes {

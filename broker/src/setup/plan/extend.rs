@@ -244,7 +244,10 @@ impl Ledger {
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
         let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
         let (name, address) = (&known.name, if known.peer == peer { peer } else { client });
-        let expected = format!("an unused address (--peer-port, --client-port, --admin-port), or --replaces {name}");
+        let expected = format!(
+            "an address that no other node uses. Choose other ports with --peer-port, --client-port and \
+                 --admin-port or, if the new node takes the place of {name}, pass --replaces {name}"
+        );
         invalid("the new node's address", format!("{address}, which {name} already uses"), &expected)
     }
 
@@ -265,7 +268,8 @@ impl Ledger {
         }
         for known in &self.node {
             let (name, listed) = (&known.name, cluster.node.iter().find(|host| host.name == known.name));
-            let instead = format!("or replace the node with --add NAME --host HOST --replaces {name}");
+            let instead =
+                format!("or, to replace that node, run `unibus-node plan --add NAME --host HOST --replaces {name}`");
             match listed.map(|host| known.differs(host)) {
                 Some(_) if known.replaced => {
                     return invalid(
@@ -275,11 +279,17 @@ impl Ledger {
                     );
                 }
                 None if !known.replaced => {
-                    let expected = format!("{name:?}, which is already in the plan; keep it in the list, {instead}");
+                    let expected = format!(
+                        "an entry for node {name:?}, because that node is already in the plan and cannot be \
+                         removed by editing the list of hosts; put its entry back {instead}"
+                    );
                     return invalid("[[node]]", format!("no {name:?}"), &expected);
                 }
                 Some(Some((found, minted))) => {
-                    let expected = format!("{minted}, as recorded in the plan; restore that value, {instead}");
+                    let expected = format!(
+                        "{minted}, the value with which this node was created. An existing node cannot be \
+                         changed by editing the list of hosts; restore the original value {instead}"
+                    );
                     return invalid(&format!("[[node]] {name:?}"), found, &expected);
                 }
                 Some(None) | None => {}

@@ -169,10 +169,14 @@ pub enum PlanError {
         why: String,
     },
     /// The output exists. A plan is never overwritten, as its keys may be in use.
-    #[error("{} exists already and is never overwritten: choose another --out, or remove it", .0.display())]
+    #[error(
+        "{} exists already, and is never overwritten because it may hold keys that are in use; choose another folder \
+         with --out, or remove the existing one", .0.display())]
     OutputExists(PathBuf),
     /// The folder of the authorities is incomplete.
-    #[error("read {}: {cause}; the plan's own `ca` folder is needed to add a node", path.display())]
+    #[error(
+        "read {}: {cause}; this command needs the `ca` folder that `unibus-node plan` created for the cluster, which \
+         holds the certificate authorities and the list of nodes", path.display())]
     Ledger {
         /// The file.
         path: PathBuf,
@@ -338,7 +342,8 @@ impl ClusterFile {
             ],
             even if even % 2 == 0 => {
                 vec![format!(
-                    "{even} nodes survive the loss of {survives}, which is no better than with {} nodes",
+                    "a cluster of {even} nodes survives the loss of only {survives} of them, which is no better than \
+                     with {} nodes, because a majority must keep running; use an odd number of nodes",
                     even - 1
                 )]
             }

@@ -25,11 +25,14 @@ const PURPOSES: [&str; 2] = ["peer", "client"];
 /// A step of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Renewal {
-    /// Issue new certificates for all nodes, signed by the new authorities if any were created
+    /// Issue new certificates for all nodes. After `--renew authorities`, the new certificate authorities sign them;
+    /// this is step 2 of replacing the authorities
     Certificates,
-    /// Create new certificate authorities, which are trusted alongside the old ones but issue no certificates yet
+    /// Step 1 of replacing the certificate authorities: create new ones, which are trusted alongside the old ones but
+    /// sign no certificates yet
     Authorities,
-    /// Stop trusting the old authorities, which no longer issue certificates
+    /// Step 3 of replacing the certificate authorities: stop trusting the old ones, once all nodes have certificates
+    /// from the new ones
     Retire,
 }
 

@@ -77,7 +77,8 @@ impl<P: Platform> Sealer<P> {
         let identity = self.client.identity();
         let planted = |error: SignatureError| {
             let message = format!(
-                "backup of {}: {error}: the backup is not authentic, so a node has planted it",
+                "key backup of user {}: {error}. The backup does not carry the user's valid signature, which \
+                 suggests that a node has planted it, so it was not used; tell the cluster's admins",
                 identity.handle
             );
             Error::new(ErrorCode::Corrupt, message)
@@ -174,7 +175,10 @@ impl<P: Platform> Sealer<P> {
         let missing = || Error::new(ErrorCode::Invalid, format!("{handle} has no backup"));
         let (backup, mut answer, of_earlier_key) = self.signed_backup().await?.ok_or_else(missing)?;
         if key.check() != backup.key_check {
-            let message = format!("this recovery key does not belong to the latest key backup of {handle}");
+            let message = format!(
+                "this recovery key does not belong to the latest key backup of {handle}; use the recovery key \
+                     that was shown when that backup was created"
+            );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
         let mut restored = Restored { of_earlier_key, ..Restored::default() };

@@ -167,9 +167,10 @@ impl<P: Platform> Sealer<P> {
         match known {
             Some(known) if known != id.to_string() || !is_encrypted => {
                 let message = format!(
-                    "{subject}: it was the encrypted room {known} before, and a node says that it is now {} room \
-                     {id}, but the node shows no signature of an admin who removed the original room; nothing was \
-                     sent",
+                    "{subject}: when this device last used this subject, it was the encrypted room {known}, but a \
+                     node now reports it as {} room {id}. The node shows no signature of an admin who removed the \
+                     original room, so it may be trying to redirect your messages; nothing was sent. Tell the \
+                     cluster's admins",
                     if is_encrypted { "the encrypted" } else { "the plaintext" }
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
@@ -177,8 +178,9 @@ impl<P: Platform> Sealer<P> {
             _ if is_encrypted && state.rosters[&id].subject() != subject.as_str() => {
                 let signed = state.rosters[&id].subject();
                 let message = format!(
-                    "{subject}: a node says that it is room {id}, but that room was created as {signed:?}; nothing \
-                     was sent"
+                    "{subject}: a node reports that this subject belongs to room {id}, but that room was created as \
+                     {signed:?}. The node may be trying to redirect your messages, so nothing was sent; tell the \
+                     cluster's admins"
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
@@ -282,7 +284,10 @@ impl<P: Platform> Sealer<P> {
         }
         Err(Error::new(
             ErrorCode::EpochStale,
-            format!("room {room}: its members changed {SEALS_MAX} times while the message was being sent"),
+            format!(
+                "room {room}: the message was not sent, because the room's members changed during each of \
+                     {SEALS_MAX} attempts to encrypt and send it; try again"
+            ),
         ))
     }
 

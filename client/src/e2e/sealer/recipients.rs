@@ -83,9 +83,10 @@ impl<P: Platform> Sealer<P> {
                 return Err(other_key(&devices.user));
             } else if devices.user == self.client.identity().handle {
                 let message = format!(
-                    "room {room}: its admins have signed your earlier key, so other members would reject what you \
-                     publish; you can publish once an admin of the room removes you and adds you again: unibusctl \
-                     room member remove SUBJECT {0}, then unibusctl room member add SUBJECT {0} --role member",
+                    "room {room}: you cannot publish here, because your user key was replaced and the room's member \
+                     list still has your earlier key, so other members would reject your messages. You can publish \
+                     once an admin of the room removes you and adds you again: unibusctl room member remove SUBJECT \
+                     {0}, then unibusctl room member add SUBJECT {0} --role member",
                     devices.user
                 );
                 return Err(Error::new(ErrorCode::Forbidden, message));
@@ -217,7 +218,8 @@ impl<P: Platform> Sealer<P> {
             let key = key.filter(|key| key.user == to.user.as_str() && key.device_id == to.device.0[..]);
             let key = key.ok_or_else(|| {
                 let message = format!(
-                    "one-time key of device {} of {}: its signature is not valid, so a node has replaced it",
+                    "cannot share the room's key: the one-time key of device {} of user {}, which is needed to \
+                     encrypt for that device, has an invalid signature, so a node may have replaced it",
                     to.device, to.user
                 );
                 Error::new(ErrorCode::Corrupt, format!("{message}; nothing was sent"))

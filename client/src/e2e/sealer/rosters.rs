@@ -97,8 +97,9 @@ impl<P: Platform> Sealer<P> {
         }
         let empty = || {
             format!(
-                "roster of room {room}: found no event, expected at least the room's creation, so a node lies about \
-                 this room"
+                "roster of room {room}: found no event in the membership history that the node returned, although \
+                 every room's history begins with its creation. This means that a node lies about this room (it is \
+                 faulty or compromised); use another node, and tell the cluster's admins"
             )
         };
         roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
@@ -125,9 +126,10 @@ impl<P: Platform> Sealer<P> {
         if seen.is_ahead_of(&roster) {
             let subject = roster.subject();
             let message = format!(
-                "{subject}: its roster lacks a change that this device has seen, such as a member's removal. Either \
-                 a node lies, or the cluster was restored from a backup; nothing was sent. If an admin confirms the \
-                 restore, and only then, run: unibusctl room accept-restore {subject}"
+                "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
+                 seen before, such as a member's removal, so nothing was sent. Either a node lies (it is faulty or \
+                 compromised), or the cluster was restored from a backup. Ask an admin of the cluster, and only if \
+                 they confirm a restore, run: unibusctl room accept-restore {subject}"
             );
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
@@ -174,8 +176,9 @@ impl Seen {
             return Ok(());
         }
         let message = format!(
-            "roster of room {room}: its creation event differs from the one that this device saw before, so a node \
-             lies; nothing was sent. Tell the cluster's admins, and use another node"
+            "roster of room {room}: in the membership history that the node returned, the room's creation event \
+             differs from the one that this device saw before. This means that a node lies (it is faulty or \
+             compromised), so nothing was sent. Tell the cluster's admins, and use another node"
         );
         Err(Error::new(ErrorCode::Corrupt, message))
     }

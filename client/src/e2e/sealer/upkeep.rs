@@ -75,10 +75,11 @@ impl<P: Platform> Sealer<P> {
     fn used_twice(&self, error: &Error) -> Error {
         let identity = self.client.identity();
         let message = format!(
-            "one-time keys of device {} of {}: another machine is using the same device at the same time. Give each \
-             machine its own device: run `unibusctl device add --out NAME.identity` on the machine that has the \
-             identity file of {}, move NAME.identity to the other machine, and run there: `unibusctl profile add \
-             NAME --identity NAME.identity --ca client-ca.crt --node HOST:PORT` ({})",
+            "cannot upload encryption keys for device {} of user {}: another machine is using the same device (a \
+             copy of the same identity file) at the same time. Each machine needs its own identity file. To create \
+             one, run `unibusctl device add --out NAME.identity` on the machine that has the original identity file \
+             of {}. Move NAME.identity to the other machine, and run `unibusctl profile add NAME --identity \
+             NAME.identity --ca client-ca.crt --node HOST:PORT` there. The node's error was: {}",
             identity.device_id(),
             identity.handle,
             identity.handle,

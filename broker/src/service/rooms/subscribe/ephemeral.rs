@@ -27,8 +27,8 @@ impl<E: Env> Subscription<E> {
         let subject = &access.row.subject;
         let found = if self.until_end { "no end to stop at" } else { "no earlier messages" };
         Err(Failure::invalid(format!(
-            "room {subject} is ephemeral and stores no messages, so it has {found}; subscribe from the latest, without \
-             an end"
+            "room {subject} is ephemeral and stores no messages, so it has {found}; subscribe to new messages only \
+             (start position `latest`), and do not ask to stop at the end of the room"
         )))
     }
 

@@ -16,7 +16,10 @@ use crate::service::{Failure, Outcome, Service};
 pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
     let found = request.resume.len();
     if found > ROOMS_MAX {
-        return Err(Failure::invalid(format!("resume: found {found} positions, at most {ROOMS_MAX} are allowed")));
+        return Err(Failure::invalid(format!(
+            "resume: found {found} positions, but a subscription can resume at most {ROOMS_MAX} rooms, with one \
+                 position each; use several subscriptions with narrower filters"
+        )));
     }
     let position = |position: &unibus_proto::v1::RoomPosition| {
         Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence))
