@@ -57,8 +57,12 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<Com
     let place_of = |session: &[u8; 32]| Key::BackedUpKey(user.as_str(), put.version, *session);
     backup.keys += better.keys().filter(|session| !rows::exists(step.rows, &place_of(session))).count() as u32;
     require(backup.keys <= BACKUP_KEYS_MAX, || {
-        let message = format!("the backup of {user} would have {} keys, allowed are {BACKUP_KEYS_MAX}", backup.keys);
-        reject(ErrorCode::QuotaExceeded, format!("{message}; begin a new one"))
+        let message = format!(
+            "cannot add keys to the key backup of {user}: it would hold {} keys, but the limit is {BACKUP_KEYS_MAX}; \
+             create a new key backup",
+            backup.keys
+        );
+        reject(ErrorCode::QuotaExceeded, message)
     })?;
     better.iter().for_each(|(session, key)| rows::put(step.rows, &place_of(session), key));
     rows::put(step.rows, &place, &backup);
@@ -73,7 +77,10 @@ fn check(key: BackedUpKey) -> Result<([u8; 32], BackedUpKey), Reject> {
 }
 
 fn other_version(user: &Handle, found: u64, expected: u64) -> Reject {
-    let message = format!("backup of {user}: found version {found}, expected {expected}; another one was begun");
+    let message = format!(
+        "cannot write to the key backup of {user}: the request has version {found}, expected version {expected}; \
+         another device may have created a new backup, so read the current backup before you retry"
+    );
     Reject { expected, ..reject(ErrorCode::SequenceMismatch, message) }
 }
 

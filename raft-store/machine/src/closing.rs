@@ -112,7 +112,13 @@ pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Resul
     require(access.any(), || room_not_found(id))?;
     require(!is_closed(&row), || room_closed(&row))?;
     require(access.manage, || {
-        reject(ErrorCode::Forbidden, format!("{} is no admin of room {id}; ask one to do this", purge.user))
+        reject(
+            ErrorCode::Forbidden,
+            format!(
+                "{} is not an admin of room {id} and cannot change the room; ask one of its admins to do this",
+                purge.user
+            ),
+        )
     })?;
     let before = purge.before_sequence.min(row.next_sequence);
     if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {

@@ -65,7 +65,11 @@ fn again<R: Rows>(step: &Step<'_, R>, cluster: &ClusterRow, init: ClusterInit) -
     require(same, || {
         reject(
             ErrorCode::AlreadyExists,
-            format!("cluster {} is initialised from another plan; start these nodes on its plan", step.cluster),
+            format!(
+                "cannot initialize cluster {}: it was already initialized from a different plan (the output of \
+                 `unibus-node plan`); start the nodes with the folders of the original plan",
+                step.cluster
+            ),
         )
     })?;
     Ok(done())

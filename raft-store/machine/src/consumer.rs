@@ -87,7 +87,8 @@ impl ConsumerId {
 
     fn not_found(&self) -> Reject {
         let message = format!(
-            "consumer {}: {} has none of that name in room {}; make it with `unibusctl consumer put`",
+            "consumer {} was not found: user {} has no consumer with that name in room {}; create it with `unibusctl \
+             consumer put`",
             self.name, self.user, self.room
         );
         reject(ErrorCode::ConsumerNotFound, message)
@@ -98,7 +99,10 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     let id = ConsumerId::of(put.consumer.as_ref())?;
     let mut room = id.room(step.rows)?;
     require(!is_ephemeral(&room), || {
-        invalid(format!("room {} is ephemeral and stores nothing that a consumer could hand out", room.subject))
+        invalid(format!(
+            "cannot create a consumer: room {} is ephemeral and stores no messages; subscribe to the room instead",
+            room.subject
+        ))
     })?;
     let known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
     let created = known.is_none();
@@ -137,9 +141,16 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
 
 /// The refusal for another key: messages that are with workers have their place by the first one.
 fn other_key(id: &ConsumerId, known: &str, put: &ConsumerPut) -> Reject {
-    let known = if known.is_empty() { "no key".into() } else { format!("the key {known:?}") };
+    if known.is_empty() {
+        return invalid(format!(
+            "cannot update consumer {}: the request names the key header {:?}, but the consumer was created without a \
+             key header, and that setting cannot be changed; create another consumer",
+            id.name, put.key_header
+        ));
+    }
     invalid(format!(
-        "consumer {}: found the key {:?}, but it was made with {known}, which never changes; make another consumer",
+        "cannot update consumer {}: the request names the key header {:?}, but the consumer was created with the key \
+         header {known:?}, and that setting cannot be changed; create another consumer",
         id.name, put.key_header
     ))
 }

@@ -44,7 +44,11 @@ impl VerifiedDevice {
     pub fn check_live(&self, now_ms: u64) -> Result<(), Reject> {
         let expires = self.bundle.expires_ms;
         require(expires == 0 || now_ms < expires, || {
-            let message = format!("device {} expired at {expires} ms, it is {now_ms} ms; renew its bundle", self.id);
+            let message = format!(
+                "device {} expired at {expires} ms and can no longer be used (the current Unix time is {now_ms} ms); \
+                 renew its bundle (its signed keys), or use another device",
+                self.id
+            );
             reject(ErrorCode::Forbidden, message)
         })
     }
@@ -141,10 +145,18 @@ fn check_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
     if list.version == next && list.previous_hash == row.hash {
         return Ok(());
     }
-    let found =
-        if list.version == next { "another list before it".into() } else { format!("version {}", list.version) };
-    let message =
-        format!("device list: found {found}, expected version {next} after the newest; re-read and sign again");
+    let message = match list.version {
+        version if version == next => {
+            format!(
+                "version {next} of the device list does not follow the user's current list: its previous_hash \
+                 differs; read the current device list, and sign a new one based on it"
+            )
+        }
+        version => format!(
+            "the device list is out of order: it has version {version}, but the user's next version must be {next}; \
+             read the current device list, and sign a new one based on it"
+        ),
+    };
     Err(Reject { expected: next, ..reject(ErrorCode::SequenceMismatch, message) })
 }
 
@@ -180,7 +192,11 @@ fn fresh_devices(
     for signed in bundles {
         let device = verify_bundle(cluster, signed, user, user_key)?;
         require(named.contains(&device.hash), || {
-            invalid(format!("device {}: its bundle comes along, but the list does not name it", device.id))
+            invalid(format!(
+                "the device list was sent with a bundle (signed keys) for device {}, but does not include that \
+                 bundle; add the bundle's hash to the list, or omit the bundle",
+                device.id
+            ))
         })?;
         fresh.insert(device.id, (device.hash, signed.clone()));
     }
@@ -218,14 +234,23 @@ fn check_ended<'a>(
     for (id, was) in before {
         let is = ended.get(&id).copied().unwrap_or_default();
         require(is as i32 >= was as i32, || {
-            invalid(format!("ended device {id}: a device that ended stays so, and a revoked one stays revoked"))
+            invalid(format!(
+                "the new device list drops device {id} from its ended devices, or changes it from revoked to retired; \
+                 neither is allowed, so keep the entry from the previous list"
+            ))
         })?;
     }
     if let Some(id) = gone.iter().find(|id| !ended.contains_key(id)) {
-        return Err(invalid(format!("device {id} is live and not named: name it, or name it as ended")));
+        return Err(invalid(format!(
+            "the new device list omits device {id}, which is still active; keep the device in the list, or list it as \
+             ended (retired or revoked)"
+        )));
     }
     match now.find(|id| ended.contains_key(id)) {
-        Some(id) => Err(invalid(format!("device {id} has ended and never comes back; make a new device"))),
+        Some(id) => Err(invalid(format!(
+            "the new device list includes device {id} as active, but a retired or revoked device cannot be used \
+             again; create a new device instead"
+        ))),
         None => Ok(()),
     }
 }
@@ -261,7 +286,13 @@ pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Res
     let key = Key::DeviceList(user.as_str());
     if let Some(row) = rows::get::<DeviceListRow>(step.rows, &key) {
         require(row.user_key == attach.user_key, || {
-            reject(ErrorCode::AlreadyExists, format!("user {user} is attached with another key; nothing was changed"))
+            reject(
+                ErrorCode::AlreadyExists,
+                format!(
+                    "cannot register the key of user {user} in this shard, which already has a different key for that \
+                     user; nothing was changed"
+                ),
+            )
         })?;
         return Ok(done());
     }
@@ -305,7 +336,10 @@ pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> R
     let row: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str())).ok_or_else(|| {
         reject(
             ErrorCode::UserNotFound,
-            format!("user {user} is not attached to this shard; attach the user's key first"),
+            format!(
+                "cannot store the device list of user {user}: the shard does not have the user's public key yet, \
+                 which is needed to verify the list; register the key first (UserAttach)"
+            ),
         )
     })?;
     if row.version > 0 && row.hash == signed.payload_hash()[..] {

@@ -48,13 +48,19 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     require(active, || {
         reject(
             ErrorCode::Forbidden,
-            format!("{creator} is no active user of the cluster; ask an admin to add this user"),
+            format!(
+                "cannot create the room: {creator} is not an active user of the cluster; ask an admin to add or \
+                 reinstate this user"
+            ),
         )
     })?;
     require(user.is_some_and(|user| user.user_key == actor.user_key), || {
         reject(
             ErrorCode::Forbidden,
-            format!("{creator}: the event is proved with another user key than the cluster has"),
+            format!(
+                "cannot create the room: the user key in the request differs from the key that the cluster has for \
+                 {creator}; use that user's current identity file"
+            ),
         )
     })?;
     creation.device.check_live(step.now())?;

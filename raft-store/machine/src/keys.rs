@@ -102,13 +102,20 @@ fn check((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> R
     let is_its_own = key.user == user && key.device_id == device.0[..];
     require(is_its_own, || invalid(format!("one-time key {}: it is of another device", key.key_id)))?;
     require(key.fallback == fallback && key.key_id > 0, || {
-        invalid(format!("one-time key {}: expected an id from 1 on, and `fallback` as it is published", key.key_id))
+        invalid(format!(
+            "one-time key {} is invalid: its id must be 1 or higher, and its `fallback` flag must be set only if it \
+             is published as the fallback key",
+            key.key_id
+        ))
     })?;
     Ok(key.key_id)
 }
 
 fn rolled_back(id: u64) -> Reject {
-    let message = format!("one-time key {id} is another one than was published; the store was rolled back: enrol anew");
+    let message = format!(
+        "cannot publish one-time key {id}: this device has already used that id for a different key, so its key store \
+         was probably rolled back to an older copy; enroll the device again with new keys"
+    );
     reject(ErrorCode::IdReused, message)
 }
 

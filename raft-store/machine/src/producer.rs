@@ -137,20 +137,26 @@ pub(crate) fn check_open<R: Rows>(
     (room, user, producer): (RoomId, &str, ProducerId),
     &PublishGroup { first_number, opened_ms, producers_max, kept_ms, .. }: &PublishGroup,
 ) -> Result<(), Reject> {
-    let unknown = |why: String| {
-        let message = format!("producer {producer} is not known in room {room}, and {why}; open a new producer");
-        Err(reject(ErrorCode::UnknownProducer, message))
-    };
+    let unknown = |message: String| Err(reject(ErrorCode::UnknownProducer, message));
     let now = step.now();
     if first_number != 1 {
-        return unknown(format!("number {first_number} opens none: a producer's first number is 1"));
+        return unknown(format!(
+            "producer {producer} is not known in room {room}, and a new producer must start at message number 1, not \
+             {first_number}; open a new producer"
+        ));
     }
     let (opening_ms, words) = if kept_ms == 0 { (LIFETIME_MS, "24 h") } else { (OPENING_MS, "a minute") };
     if step.aged_ms() >= opened_ms.saturating_add(opening_ms) {
-        return unknown(format!("it was opened at {opened_ms} ms, more than {words} before {now} ms"));
+        return unknown(format!(
+            "producer {producer} is not known in room {room}, and is too old to be registered: it was opened at \
+             {opened_ms} ms, more than {words} before the cluster's current time of {now} ms; open a new producer"
+        ));
     }
     if opened_ms > now.saturating_add(OPENED_AHEAD_MS_MAX) {
-        return unknown(format!("it was opened at {opened_ms} ms, which is yet to come at {now} ms: set the clock"));
+        return unknown(format!(
+            "producer {producer} is not known in room {room}, and its opening time of {opened_ms} ms is ahead of the \
+             cluster's current time of {now} ms; correct the client's clock, and open a new producer"
+        ));
     }
     let most = if producers_max == 0 { PRODUCERS_UNSAID } else { producers_max };
     if count(step.rows, room, user) >= most {

@@ -220,7 +220,8 @@ impl<'a> Publishing<'a> {
             Known::Reused => Outcome::Reject(reject(
                 ErrorCode::IdReused,
                 format!(
-                    "number {number} of producer {} was decided for another message; never give a number twice",
+                    "the message was not stored: number {number} of producer {} was already used for a different \
+                     message; give each new message the next unused number",
                     self.ids.producer
                 ),
             )),
@@ -231,7 +232,11 @@ impl<'a> Publishing<'a> {
 /// The reject for a message to an ephemeral room. Nodes deliver those directly; a node that proposes one is
 /// too old to know such rooms.
 fn not_stored(ids: &Ids) -> Reject {
-    let message = format!("room {} is ephemeral and stores no messages; upgrade the node that proposed them", ids.room);
+    let message = format!(
+        "the messages were not published: room {} is ephemeral and stores no messages, but the node that received \
+         them is too old to know ephemeral rooms and tried to store them; upgrade that node",
+        ids.room
+    );
     reject(ErrorCode::VersionSkew, message)
 }
 
@@ -293,7 +298,10 @@ fn readers_only_read(ids: &Ids) -> Reject {
 }
 
 fn out_of_order(number: u64, next: u64) -> Reject {
-    let message = format!("number {number} is not the next one; resend from number {next}");
+    let message = format!(
+        "message number {number} was not stored, because the next number expected from this producer is {next}; \
+         resend from number {next}"
+    );
     Reject { expected: next, ..reject(ErrorCode::OutOfOrder, message) }
 }
 
@@ -338,18 +346,25 @@ fn epoch_stale() -> Reject {
 
 fn bad_header(at: usize, header: &Header) -> Option<Reject> {
     let (name, value) = (header.name.len(), header.value.len());
-    let wrong = if name == 0 {
-        "its name is empty, expected 1 byte or more".into()
+    let number = at + 1;
+    let message = if name == 0 {
+        format!("message: header {number}: its name is empty, expected 1 byte or more")
     } else if name > HEADER_NAME_BYTES_MAX {
-        format!("found {name} bytes of name, at most {HEADER_NAME_BYTES_MAX} are allowed")
+        format!(
+            "message: header {number}: found {name} bytes of name, but a header's name can have at most \
+             {HEADER_NAME_BYTES_MAX} bytes; use a shorter name"
+        )
     } else if value > HEADER_VALUE_BYTES_MAX {
-        format!("found {value} bytes of value, at most {HEADER_VALUE_BYTES_MAX} are allowed")
+        format!(
+            "message: header {number}: found {value} bytes of value, but a header's value can have at most \
+             {HEADER_VALUE_BYTES_MAX} bytes; put larger data in the message body"
+        )
     } else if header.name.chars().any(char::is_control) {
-        "its name has control characters, expected none".into()
+        format!("message: header {number}: its name has control characters, expected none")
     } else {
         return None;
     };
-    Some(invalid(format!("message: header {}: {wrong}", at + 1)))
+    Some(invalid(message))
 }
 
 /// Adds the outcome of a message, joined with the previous one if they are equal.

@@ -152,15 +152,19 @@ pub fn verify_roster<R: Rows>(
         reject(
             ErrorCode::Forbidden,
             format!(
-                "{user}: the event is proved with another user key than the room pinned; where the key was replaced, another admin \
-             of the room removes {user} and adds {user} again"
+                "cannot change the room: the request carries a user key for {user} that differs from the key recorded \
+                 for this room; if the key was replaced, ask another admin of the room to remove {user} and add \
+                 {user} again"
             ),
         )
     })?;
     verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
     let leaves = document.op() == RosterOp::Leave;
     require(leaves || access.manage, || {
-        reject(ErrorCode::Forbidden, format!("{user} is no admin of room {id}; ask one to do this"))
+        reject(
+            ErrorCode::Forbidden,
+            format!("{user} is not an admin of room {id} and cannot change the room; ask one of its admins to do this"),
+        )
     })?;
     let effect = effect(rows, id, &room, &document)?;
     Ok(RosterCheck::Next(RosterChange { room: id, effect, height: document.height, hash }))
@@ -185,7 +189,11 @@ fn verify_device(
     let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("actor proof: no device bundle"))?;
     let device = verify_bundle(cluster, bundle, &parse(&document.actor_user)?, &actor.user_key)?;
     require(document.actor_device == device.id.0[..], || {
-        invalid(format!("roster event: it names another device than its proof, which is of {}", device.id))
+        invalid(format!(
+            "the change to the room (roster event) names one device as its signer, but was sent with the keys of a \
+             different device, {}; send the device bundle of the device that signed the change",
+            device.id
+        ))
     })?;
     signatures::verify::<RosterEvent>(cluster, event, &[&device.bundle.ed25519_key]).map_err(invalid)?;
     Ok(device)
@@ -201,12 +209,18 @@ fn check_chain(room: &RoomRow, document: &RosterEvent) -> Result<(), Reject> {
     if document.height == next && document.previous_hash == room.roster_hash {
         return Ok(());
     }
-    let found = match document.height {
-        height if height == next => "another event before it".into(),
-        height => format!("height {height}"),
+    let message = match document.height {
+        height if height == next => {
+            format!(
+                "the change to the room (roster event) at height {next} does not follow the room's newest change: its \
+                 previous_hash differs; read the roster again, and sign the change again"
+            )
+        }
+        height => format!(
+            "the change to the room (roster event) is out of order: it has height {height}, but the next height in \
+             the room's history of changes is {next}; read the roster again, and sign the change again"
+        ),
     };
-    let message =
-        format!("roster event: found {found}, expected height {next} after the newest; re-read and sign again");
     Err(Reject { expected: next, ..reject(ErrorCode::SequenceMismatch, message) })
 }
 
@@ -247,7 +261,13 @@ fn add<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Re
         reject(ErrorCode::AlreadyExists, format!("{user} is a member of room {id} already; change their role instead"))
     })?;
     require(room.members < ROOM_MEMBERS_MAX, || {
-        reject(ErrorCode::QuotaExceeded, format!("room {id} has {ROOM_MEMBERS_MAX} members, the most it may have"))
+        reject(
+            ErrorCode::QuotaExceeded,
+            format!(
+                "cannot add {user}: room {id} has reached its limit of {ROOM_MEMBERS_MAX} members; remove a member \
+                 first"
+            ),
+        )
     })?;
     Ok(RosterEffect::Add { user, role, fingerprint })
 }
@@ -272,10 +292,13 @@ fn change_role<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEven
 fn existing<R: Rows>(rows: &R, id: RoomId, event: &RosterEvent) -> Result<(Handle, RoomRole), Reject> {
     let user: Handle = parse(&event.subject_user)?;
     let member: MemberRow = rows::get(rows, &Key::Member(id, user.as_str()))
-        .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("{user} is no member of room {id}")))?;
+        .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("{user} is not a member of room {id}")))?;
     let fingerprint = &event.subject_key_fingerprint;
     require(fingerprint.is_empty() || *fingerprint == member.key_fingerprint, || {
-        invalid(format!("{user}: the event names another user key than the room pinned"))
+        invalid(format!(
+            "cannot change the membership of {user}: the key fingerprint in the request differs from the one recorded \
+             when the user joined the room; use the recorded fingerprint, or omit it"
+        ))
     })?;
     Ok((user, member.role()))
 }

@@ -149,7 +149,11 @@ pub(crate) fn seal<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Re
     let Some(row) = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment)) else { return Ok(done()) };
     if retention::is_sealed(&row) {
         require(row.length == length && row.hash == sealed.hash, || {
-            let message = format!("segment {segment} was sealed with another length or hash; scrub it on the proposer");
+            let message = format!(
+                "cannot record segment file {segment} as complete: the cluster has already recorded a different \
+                 length or hash for it, so the copy on the node that sent this request may be damaged; check that \
+                 node's log and disk"
+            );
             reject(ErrorCode::AlreadyExists, message)
         })?;
         return Ok(done());
