@@ -186,7 +186,10 @@ fn describe(what: &str, chain: &[CertificateDer<'_>]) -> Result<NodeCertificate,
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
     let (from, to) = (parsed.validity().not_before, parsed.validity().not_after);
     if from.timestamp() > now || to.timestamp() < now {
-        return Err(format!("tls.{what}_cert: valid only from {from} to {to}; renew it, or correct the host's clock"));
+        return Err(format!(
+            "tls.{what}_cert: the certificate has expired or is not valid yet: it is valid only from {from} to {to}; \
+             renew it, or correct the host's clock"
+        ));
     }
     let expires_ms = to.timestamp().unsigned_abs() * 1_000;
     Ok(NodeCertificate { port: what.into(), expires_ms, fingerprint: sha256(leaf).to_vec().into() })

@@ -239,7 +239,11 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     // Publishes one-time keys, so that a user who joins an encrypted room next can be sent its keys, even if they
     // never used one.
     if let Err(failure) = be_ready(&session.client).await {
-        out.hint(format!("this device cannot receive the keys of encrypted rooms yet: {}", failure.message));
+        out.hint(format!(
+            "this device cannot receive the keys of encrypted rooms yet, because it could not publish its own public \
+             keys; run `unibusctl whoami` again to retry. The cause was: {}",
+            failure.message
+        ));
     }
     let others = sealer(session.client.clone())?.replaced_keys().await.during("whoami")?;
     let (chosen, identity) = (&session.chosen, session.client.identity());

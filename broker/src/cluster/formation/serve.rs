@@ -87,8 +87,8 @@ impl<E: Env> Formation<E> {
         }
         if peer != self.plan.initializer() {
             return refused(format!(
-                "it accepts an invitation to form the cluster only from node {}, which is the node that initializes \
-                 the cluster",
+                "the invited node accepts an invitation to form the cluster only from node {}, which is the node that \
+                 initializes the cluster; check that the folders of all nodes come from the same plan",
                 self.plan.initializer()
             ));
         }
@@ -99,10 +99,10 @@ impl<E: Env> Formation<E> {
             Some(promise) if promise.initializer == initializer => {}
             Some(promise) => {
                 return refused(format!(
-                    "it agreed to form the cluster when node {peer} had the data directory with id {}, but node \
-                     {peer} now has a different data directory, with id {initializer}. Put the original directory of \
-                     node {peer} back or, if the cluster never formed, empty the data directories of all nodes and \
-                     start them again",
+                    "the invited node agreed to form the cluster when node {peer} had the data directory with id {}, \
+                     but node {peer} now has a different data directory, with id {initializer}. Put the original \
+                     directory of node {peer} back or, if the cluster never formed, empty the data directories of all \
+                     nodes and start them again",
                     promise.initializer
                 ));
             }

@@ -82,8 +82,9 @@ impl<E: Env> Service<E> {
             if left.is_zero() {
                 let name = self.name_of(node);
                 return Some(format!(
-                    "{name} has not confirmed the change of access rights within {LEASE:?}: that node is down or \
-                     cannot be reached"
+                    "{name} has not confirmed the change of access rights within {LEASE:?}, because that node is down \
+                     or cannot be reached. The change is recorded, and you do not need to repeat the command: the \
+                     node applies the change when it reconnects"
                 ));
             }
             let confirm = Confirm { positions: positions.to_vec() };

@@ -82,14 +82,11 @@ impl<E: Env> Service<E> {
     async fn exchange_at(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
         let name = self.name_of(giver);
-        let refused = |why: &str| {
-            let message = format!("sign-in: {name} issued the challenge and {why}; ask for a new challenge");
-            Failure::unauthenticated(message)
-        };
         if self.shards().feature_level() < ELSEWHERE_LEVEL {
-            return Err(refused(
-                "is the only node that can accept it while the nodes run different versions, so sign in there",
-            ));
+            return Err(Failure::unauthenticated(format!(
+                "sign-in: {name} issued the challenge, and no other node can accept it while the nodes run different \
+                 versions; sign in at {name}, or ask for a new challenge from this node"
+            )));
         }
         let _permit = self.inner.sign_ins_elsewhere.try_acquire().map_err(|_| {
             let message = format!(
@@ -99,14 +96,25 @@ impl<E: Env> Service<E> {
             );
             Failure::new(ErrorCode::Overloaded, message).after(ELSEWHERE_HINT)
         })?;
-        let link = self.shards().peers().link(giver).ok_or_else(|| refused("is no longer a member of the cluster"))?;
+        let link = self.shards().peers().link(giver).ok_or_else(|| {
+            Failure::unauthenticated(format!(
+                "sign-in: {name} issued the challenge, but is no longer a member of the cluster; ask for a new \
+                 challenge, and sign in again"
+            ))
+        })?;
         match link.request::<E>(Request::SignIn(request), ELSEWHERE_PATIENCE).await {
             Ok(Response::SignedIn(signed_in)) => Ok(signed_in),
             Ok(Response::Error(error)) => {
                 Err(Failure::new(error.code.parse().unwrap_or(ErrorCode::Internal), error.message))
             }
-            Ok(_) => Err(refused("sent a response of an unexpected type")),
-            Err(error) => Err(refused(&format!("cannot be asked ({error})"))),
+            Ok(_) => Err(Failure::unauthenticated(format!(
+                "sign-in: {name} issued the challenge, so this node forwarded the sign-in there, but got a response \
+                 of an unexpected type; ask for a new challenge, and sign in again"
+            ))),
+            Err(error) => Err(Failure::unauthenticated(format!(
+                "sign-in: {name} issued the challenge, but this node could not forward the sign-in there ({error}); \
+                 ask for a new challenge, and sign in again"
+            ))),
         }
     }
 

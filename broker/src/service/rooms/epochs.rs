@@ -77,8 +77,9 @@ impl<E: Env> Service<E> {
 
 fn later(shard: GroupId, failure: &crate::service::Failure) -> String {
     format!(
-        "rooms of shard {shard} still accept messages encrypted with the old keys; the cluster will finish the \
-             key rotation later: {}",
+        "the change of access rights is recorded, but the key rotation in shard {shard} did not finish, so its \
+         encrypted rooms may still accept messages encrypted with keys that a revoked user or device holds. You do \
+         not need to repeat the command: the cluster retries the rotation automatically. The cause was: {}",
         failure.message
     )
 }

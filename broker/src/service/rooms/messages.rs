@@ -211,15 +211,24 @@ pub(in crate::service) fn check_position(row: &RoomRow, from: u64) -> Outcome<()
 }
 
 fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
-    let reaches = match floor <= head {
-        true => format!("reaches from {floor} to {head}"),
-        false => format!("holds no entry (the next sequence number is {floor})"),
+    let message = match (floor <= head, from < floor) {
+        (true, true) => {
+            format!(
+                "cannot read from sequence {from}: the log of room {subject} reaches from {floor} to {head}, and \
+                 earlier entries are not kept; start from the earliest entry instead"
+            )
+        }
+        (true, false) => {
+            format!(
+                "cannot read from sequence {from}, which does not exist yet: the log of room {subject} reaches from \
+                 {floor} to {head}; start from the latest entry instead"
+            )
+        }
+        (false, _) => format!(
+            "cannot read from sequence {from}: the log of room {subject} holds no entry at the moment; start from \
+             sequence {floor}, which the next entry will get"
+        ),
     };
-    let remedy = match from < floor {
-        true => "earlier entries are not kept; start from the earliest",
-        false => "the room has not reached that sequence; start from the latest",
-    };
-    let message = format!("the request asks for sequence {from}, but the log of room {subject} {reaches}: {remedy}");
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)
 }
 

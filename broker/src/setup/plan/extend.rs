@@ -244,11 +244,11 @@ impl Ledger {
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
         let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
         let (name, address) = (&known.name, if known.peer == peer { peer } else { client });
-        let expected = format!(
-            "an address that no other node uses. Choose other ports with --peer-port, --client-port and \
-                 --admin-port or, if the new node takes the place of {name}, pass --replaces {name}"
+        let why = format!(
+            "the node cannot be added at {address}, which {name} already uses. Choose other ports with --peer-port, \
+             --client-port and --admin-port or, if the new node takes the place of {name}, pass --replaces {name}"
         );
-        invalid("the new node's address", format!("{address}, which {name} already uses"), &expected)
+        Err(PlanError::Invalid { what: "the new node's address".into(), why })
     }
 
     /// Records a new node, in place of the one named `replaced`, if given.
@@ -268,8 +268,6 @@ impl Ledger {
         }
         for known in &self.node {
             let (name, listed) = (&known.name, cluster.node.iter().find(|host| host.name == known.name));
-            let instead =
-                format!("or, to replace that node, run `unibus-node plan --add NAME --host HOST --replaces {name}`");
             match listed.map(|host| known.differs(host)) {
                 Some(_) if known.replaced => {
                     return invalid(
@@ -279,18 +277,20 @@ impl Ledger {
                     );
                 }
                 None if !known.replaced => {
-                    let expected = format!(
-                        "an entry for node {name:?}, because that node is already in the plan and cannot be \
-                         removed by editing the list of hosts; put its entry back {instead}"
+                    let why = format!(
+                        "the list of hosts has no {name:?} entry, but that node is already in the plan and cannot be \
+                         removed by editing the list. Put its entry back or, to replace that node, run `unibus-node \
+                         plan --add NAME --host HOST --replaces {name}`"
                     );
-                    return invalid("[[node]]", format!("no {name:?}"), &expected);
+                    return Err(PlanError::Invalid { what: "[[node]]".into(), why });
                 }
                 Some(Some((found, minted))) => {
-                    let expected = format!(
-                        "{minted}, the value with which this node was created. An existing node cannot be \
-                         changed by editing the list of hosts; restore the original value {instead}"
+                    let why = format!(
+                        "the list of hosts says `{found}`, but this node was created with `{minted}`, and an existing \
+                         node cannot be changed by editing the list. Restore the original value or, to replace the \
+                         node, run `unibus-node plan --add NAME --host HOST --replaces {name}`"
                     );
-                    return invalid(&format!("[[node]] {name:?}"), found, &expected);
+                    return Err(PlanError::Invalid { what: format!("[[node]] {name:?}"), why });
                 }
                 Some(None) | None => {}
             }

@@ -25,10 +25,16 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         let subject = &access.row.subject;
-        let found = if self.until_end { "no end to stop at" } else { "no earlier messages" };
+        if self.until_end {
+            return Err(Failure::invalid(format!(
+                "cannot subscribe until the end of room {subject}: the room is ephemeral and stores no messages, so \
+                 it has no end to stop at; subscribe to new messages only (start position `latest`), without asking \
+                 to stop at the end"
+            )));
+        }
         Err(Failure::invalid(format!(
-            "room {subject} is ephemeral and stores no messages, so it has {found}; subscribe to new messages only \
-             (start position `latest`), and do not ask to stop at the end of the room"
+            "cannot subscribe to earlier messages: room {subject} is ephemeral and stores no messages; subscribe to \
+             new messages only (start position `latest`)"
         )))
     }
 
