@@ -2,12 +2,12 @@
 //! directory nor a wiped one is admitted again.
 
 use std::collections::BTreeSet;
-use std::net::UdpSocket;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use unibus_broker::commands::dev::loopback::Ports;
 use unibus_broker::env::SystemRng;
 use unibus_broker::service::Caller;
 use unibus_broker::setup::plan::{self, Host, Tuning};
@@ -16,13 +16,10 @@ use unibus_proto::v1::{NodeState, ReplaceNodeRequest};
 
 use crate::nodes::real::{self, Cluster, NODES, Running, until, until_ready};
 
-fn free_port() -> u16 {
-    UdpSocket::bind("127.0.0.1:0").expect("bound").local_addr().expect("bound").port()
-}
-
 /// Adds a new node to the plan, with its folder.
 fn add_to_plan(cluster: &Cluster, name: &str, replaces: &str) {
-    let host = Host { peer_port: free_port(), data_dir: "data".into(), ..Host::new(name, "127.0.0.1") };
+    let peer_port = Ports::free(1).expect("free ports")[0].peer;
+    let host = Host { peer_port, data_dir: "data".into(), ..Host::new(name, "127.0.0.1") };
     let out = cluster.dir.path().join("plan");
     plan::add_host(&host, Some(replaces), &out, &SystemRng::default(), &Tuning::default()).expect("added");
 }

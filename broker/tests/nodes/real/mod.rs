@@ -2,13 +2,13 @@
 #![allow(dead_code)] // Each test binary uses a part of it.
 
 use std::collections::BTreeSet;
-use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use tokio::runtime::Runtime;
 use unibus_broker::cluster::peer::quic::{QuicNet, QuicSettings};
+use unibus_broker::commands::dev::loopback::Ports;
 use unibus_broker::env::{ProductionEnv, SystemRng};
 use unibus_broker::node::{Node, NodeConfig, NodeError};
 use unibus_broker::setup::config;
@@ -43,10 +43,10 @@ impl Drop for Running {
 impl Cluster {
     pub fn plan() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let sockets: Vec<UdpSocket> = (0..NODES).map(|_| UdpSocket::bind("127.0.0.1:0").expect("bound")).collect();
-        let hosts = sockets.iter().zip(1..).map(|(socket, number)| Host {
+        let ports = Ports::free(NODES).expect("free ports");
+        let hosts = ports.iter().zip(1..).map(|(ports, number)| Host {
             name: format!("n{number}"),
-            peer_port: socket.local_addr().expect("bound").port(),
+            peer_port: ports.peer,
             // No test connects to these ports.
             client_port: number,
             admin_port: number,
