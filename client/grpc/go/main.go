@@ -83,8 +83,8 @@ func check(err error) {
 
 // findRoom waits until the user is known and may read the room. It also returns the time of the nodes' clocks.
 func findRoom(nodes *nodes, subject string) ([]byte, uint64) {
-	for {
-		node := nodes.next()
+	for attempt := 0; ; attempt++ {
+		node := nodes.at(attempt)
 		ctx, cancel := context.WithTimeout(context.Background(), answerPatience)
 		signedIn, nowMs, err := nodes.signIn(ctx, node)
 		if err == nil {

@@ -7,7 +7,6 @@ import (
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -85,11 +84,10 @@ type node struct {
 	connection *grpc.ClientConn
 }
 
-// nodes is the list of nodes, which next returns in turn.
+// nodes is the list of nodes, and the identity that signs in at them.
 type nodes struct {
 	identity *identity
 	all      []*node
-	taken    atomic.Uint64
 }
 
 func connect(identity *identity, authority string, addresses []string) (*nodes, error) {
@@ -110,8 +108,10 @@ func connect(identity *identity, authority string, addresses []string) (*nodes, 
 	return connected, nil
 }
 
-func (n *nodes) next() *node {
-	return n.all[(n.taken.Add(1)-1)%uint64(len(n.all))]
+// at returns the node for a caller's attempt. Each caller counts its own attempts, so that it tries all other nodes
+// before it returns to one that has failed it.
+func (n *nodes) at(attempt int) *node {
+	return n.all[attempt%len(n.all)]
 }
 
 // signIn returns a context for calls, valid for 15 minutes at any node, and the time of the nodes' clocks.

@@ -35,8 +35,8 @@ func newPublisher(nodes *nodes, room []byte, openedMs uint64, ends time.Time) *p
 }
 
 func (p *publisher) run() {
-	for !p.isDone() {
-		node := p.nodes.next()
+	for attempt := 0; !p.isDone(); attempt++ {
+		node := p.nodes.at(attempt)
 		fmt.Printf("publishes to %s\n", node.address)
 		if err := p.stream(node); err != nil {
 			fmt.Printf("publisher leaves %s: %v\n", node.address, err)

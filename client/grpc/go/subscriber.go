@@ -19,8 +19,8 @@ type subscriber struct {
 }
 
 func (s *subscriber) run(isOver func(read uint64) bool) {
-	for {
-		node := s.nodes.next()
+	for attempt := 0; ; attempt++ {
+		node := s.nodes.at(attempt)
 		fmt.Printf("reads from %s\n", node.address)
 		err := s.stream(node, isOver)
 		if err == nil {
