@@ -2,7 +2,7 @@
 # Runs named steps, alone or in lanes side by side, and ends with a table of their results. For `.ci/run` and `.ci/full`.
 
 records=$(mktemp -d)
-touch "$records/table" "$records/skipped"
+touch "$records/table" "$records/skipped" "$records/failures"
 trap summarise EXIT
 
 # step NAME COMMAND...: runs the command and prints its output in one piece. A failure does not stop later steps, but
@@ -18,6 +18,10 @@ step() {
     flock 9
     printf '\n== %s\n' "$name"
     cat "$log"
+    if [ $result = FAILED ]; then
+      printf '\n== End of the failed step "%s"\n' "$name"
+      tail -n 20 "$log" | cut -c 1-300
+    fi >>"$records/failures"
     if grep -aE '^SKIPPED|\.\.\. ignored' "$log" >>"$records/skipped" && [ $result = passed ]; then
       result='passed, with skips'
     fi
@@ -37,6 +41,7 @@ summarise() {
   printf '%-28s %6d s\n' 'in all' "$SECONDS"
   printf '\nSkipped or ignored:\n'
   sort -u "$records/skipped" | grep . || echo nothing
+  cat "$records/failures"
   if has_failed; then status=1; fi
   rm -rf "$records"
   exit "$status"
