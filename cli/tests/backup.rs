@@ -99,7 +99,10 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
         "unibusctl backup extract kept c.gone --as old.gone",
         "found no room c.gone in this backup; its 3 rooms are: c.plain",
     );
-    refused("unibusctl backup extract kept c.short --as old.plain", "old.plain: found other messages");
+    refused(
+        "unibusctl backup extract kept c.short --as old.plain",
+        "old.plain, which already exists: found other messages",
+    );
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");
     refused("unibusctl backup extract kept c.short --at yesterday --as old.gone", "found no backup of that name");
     dev.ok("unibusctl room remove c.secret --yes");

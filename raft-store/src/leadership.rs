@@ -102,7 +102,15 @@ impl<E: Env> Group<E> {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| *heard.get(&to)?);
         match heard.map(|heard| heard.elapsed()) {
             Some(age) if age <= 2 * transport.timing.heartbeat + transport.allowance(to) => Ok(()),
-            age => refused(format!("the target was heard {age:?} ago, expected an answer within two heartbeats")),
+            Some(age) => refused(format!(
+                "nothing was heard from the target node for {age:.1?}, expected an answer within two heartbeats; \
+                 check that the node is running and reachable"
+            )),
+            None => refused(
+                "nothing was heard from the target node so far, expected an answer within two heartbeats; check \
+                 that the node is running and reachable"
+                    .into(),
+            ),
         }
     }
 }

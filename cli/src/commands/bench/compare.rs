@@ -136,7 +136,7 @@ mod tests {
         let mut other = run(1, 1, 1);
         other["size_bytes"] = 1_024.into();
         let failure = Earlier(other).compare(&run(1, 1, 1), 10).unwrap_err();
-        assert!(failure.message.contains("size_bytes: found 1024"), "{}", failure.message);
+        assert!(failure.message.contains("size_bytes was 1024 in the earlier run"), "{}", failure.message);
     }
 
     #[test]
