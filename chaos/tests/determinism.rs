@@ -67,6 +67,12 @@ fn p7_a_device_that_was_set_back_seals_nothing_twice_and_gets_lost_keys_again() 
 }
 
 #[test]
+fn p7_the_programs_of_a_device_outlast_an_outage_and_answer_every_key_request() {
+    let (passed, output) = sweep(&["--seed", "2", "--scenario", "sibling-programs"]);
+    assert!(passed && output.contains("siblings-outlasted 1") && output.contains("request-kept 1"), "{output}");
+}
+
+#[test]
 fn leaders_are_spread_clients_go_to_them_and_a_node_that_comes_back_gets_its_own() {
     let (passed, output) = sweep(&["--first-seed", "3", "--seeds", "2", "--scenario", "spread-leaders"]);
     assert!(passed && output.contains("2 passed"), "{output}");

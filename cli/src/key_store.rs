@@ -46,6 +46,14 @@ pub fn failure(error: &Error) -> Option<Failure> {
             )
         }
         Some(_) => format!("make {dir} a writable folder, or set XDG_DATA_HOME to another place"),
+        None if error.code == ErrorCode::Overloaded => format!(
+            "the key store is intact; resume or end the program that holds it (it may be stopped by Ctrl-Z or a \
+             debugger), then run the same command again; to find that program, run: fuser -v '{}'",
+            path.display()
+        ),
+        None if error.code == ErrorCode::VersionSkew => {
+            "the key store is intact; use the newest version of unibusctl that has run on this device".into()
+        }
         None => format!(
             "move the key store {} elsewhere, so that the next command creates new encryption keys; then, to read old \
              messages again, run `unibusctl key backup restore`",
@@ -146,6 +154,16 @@ mod tests {
         assert!(remedy("Not a directory (os error 20)").contains("XDG_DATA_HOME"));
         assert!(remedy("record room/a was damaged").contains("key backup restore"));
         assert_eq!(of("x").code, "LOCAL");
+    }
+
+    #[test]
+    fn an_intact_store_is_never_discarded() {
+        for (code, advice) in [(ErrorCode::Overloaded, "fuser -v '/keys/d1.keys'"), (ErrorCode::VersionSkew, "newest")]
+        {
+            let error = Error::new(code, "keys of this device in /keys/d1.keys: why");
+            let remedy = failure(&Error { situation: Situation::KeyStore, ..error }).unwrap().remedy.unwrap();
+            assert!(remedy.contains(advice) && !remedy.contains("move"), "{remedy}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use unibus_chaos::output::ledger::{self, Amount};
 use unibus_chaos::plan::Plan;
 use unibus_chaos::real::args::parse_seed;
 use unibus_chaos::run::{self, Report};
-use unibus_chaos::scenarios::{self, lies, secrets, set_back};
+use unibus_chaos::scenarios::{self, lies, secrets, set_back, siblings};
 use unibus_chaos::sim::trace::Stamp;
 
 use super::mutant::{self, Mutant};
@@ -83,6 +83,8 @@ pub enum Scenario {
     Secrets,
     /// Devices are restored from copies, or lose their keys.
     KeysSetBack,
+    /// Several programs of one device share its key store.
+    SiblingPrograms,
 }
 
 /// Name of a value on the command line.
@@ -150,6 +152,7 @@ fn one(plan: &Plan, sim: &Sim) -> ExitCode {
         Some(Scenario::LyingNodes) => lies::lying_nodes(seed, trace),
         Some(Scenario::Secrets) => secrets::secrets(seed, trace),
         Some(Scenario::KeysSetBack) => set_back::keys_set_back(seed, trace),
+        Some(Scenario::SiblingPrograms) => siblings::sibling_programs(seed, trace),
         None => run::run(plan, trace),
     };
     if let Some(file) = &sim.html {

@@ -1,8 +1,10 @@
 //! Scripted runs, each for one bug that must never come back.
 
 pub mod lies;
+mod scene;
 pub mod secrets;
 pub mod set_back;
+pub mod siblings;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,29 +2,22 @@
 //! same key, and a member who has lost the key of a message gets it again from the sender, if they had it before.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::{Refusal, Sealer};
-use unibus_client::{Client, Error, Item, Message, Platform, Start, SubscribeOptions};
+use unibus_client::{Error, Message, Platform};
 use unibus_proto::files::Identity;
-use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
+use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
 
+use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::clients::stolen;
 use crate::invariants::Violation;
 use crate::plan::Plan;
-use crate::run::{Report, Run, locked, scripted};
-use crate::sim::grpc::SimPlatform;
+use crate::run::{Report, Run, scripted};
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
 const INVARIANT: &str = "P7 keys that were set back are not used, lost ones come again";
-/// Longer than the interval at which publishers look for questions.
-const A_WHILE: Duration = Duration::from_secs(11);
-
-/// The text of a message for a reader, or the reason why there is none.
-type Read = Result<String, Refusal>;
 
 /// Sets devices back, and checks what the others read.
 pub fn keys_set_back(seed: u64, trace: Option<&Path>) -> Report {
@@ -35,7 +28,8 @@ pub fn keys_set_back(seed: u64, trace: Option<&Path>) -> Report {
 async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     let rooms = run.set_up(plan).await?;
     let dir = tempfile::tempdir().map_err(|error| broken(format!("a directory: {error}")))?;
-    let scene = Scene::set(run, plan, dir.path()).await.map_err(|error| broken(format!("at first: {error}")))?;
+    let scene =
+        Scene::set(run, plan, dir.path(), INVARIANT).await.map_err(|error| broken(format!("at first: {error}")))?;
     scene.play().await.map_err(|error| broken(error.to_string()))??;
     scene.begin_twice(plan).await.map_err(|error| broken(format!("one identity on two machines: {error}")))??;
     stolen::play(run, plan, dir.path()).await?;
@@ -48,72 +42,7 @@ fn broken(what: String) -> Violation {
     Violation { invariant: INVARIANT, what }
 }
 
-struct Scene<'a> {
-    run: &'a Run,
-    subject: Subject,
-    people: [Client<SimPlatform>; 3],
-    dir: &'a Path,
-}
-
-impl<'a> Scene<'a> {
-    async fn set(run: &'a Run, plan: &Plan, dir: &'a Path) -> Result<Self, Error> {
-        let [alice, bob] = run.members(plan);
-        let mut random = Random::stream(plan.seed, "carol", 0);
-        let name = "carol".parse().expect("a handle");
-        let carol = Identity::generate(name, DeviceKind::Service, 1, |buffer| random.fill(buffer));
-        let admin = run.client().await;
-        let subject: Subject = "team.secrets".parse().expect("a subject");
-        admin.create_room(&subject, RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).await?;
-        for person in [&bob, &carol] {
-            admin.add_user(&person.public_card(), UserRole::Member).await?;
-        }
-        let load = run.load();
-        let connect = async |client, identity| load.connect(&run.platform(client), identity, None).await;
-        let people = [connect(630, &alice).await, connect(631, &bob).await, connect(632, &carol).await];
-        let scene = Self { run, subject, people, dir };
-        // A session whose key nobody else has yet goes on in the next program.
-        scene.say(&scene.program(0, &dir.join("alice")).await?, "alone").await?;
-        for person in [&bob, &carol] {
-            admin.add_member(&scene.subject, &person.handle, RoomRole::Member).await?;
-        }
-        Ok(scene)
-    }
-
-    /// A program of a person, which keeps its keys in a directory.
-    async fn program(&self, person: usize, keys: &Path) -> Result<Sealer<SimPlatform>, Error> {
-        let sealer = Sealer::new(self.people[person].clone(), keys);
-        sealer.resolve(&self.subject).await?;
-        Ok(sealer)
-    }
-
-    async fn say(&self, sealer: &Sealer<SimPlatform>, text: &'static str) -> Result<(), Error> {
-        let room = sealer.resolve(&self.subject).await?.expect("it is encrypted");
-        let publisher = self.people[0].publisher(&self.subject).open().await?;
-        sealer.publish(&publisher, room, &[Message::new(text)]).await.map(drop)
-    }
-
-    async fn read(&self, person: usize, sealer: &Sealer<SimPlatform>) -> Result<Vec<Read>, Error> {
-        let filter = self.subject.as_str().parse().expect("a subject is a filter");
-        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        let mut items = self.people[person].subscribe(&filter, Start::Earliest, options).await?;
-        let mut read = Vec::new();
-        while let Some(item) = items.next().await {
-            let Item::Message(message) = item? else { continue };
-            let opened = sealer.open(message).await?;
-            let text = String::from_utf8_lossy(&opened.message.body).into_owned();
-            read.push(opened.refusal.map_or(Ok(text), Err));
-        }
-        Ok(read)
-    }
-
-    fn expect(&self, what: &'static str, found: &[Read], expected: &[Read]) -> Result<(), Violation> {
-        if found != expected {
-            return Err(broken(format!("{what}: found {found:?}, expected {expected:?}")));
-        }
-        *locked(&self.run.fired).entry(what).or_default() += 1;
-        Ok(())
-    }
-
+impl Scene<'_> {
     async fn play(&self) -> Result<Result<(), Violation>, Error> {
         let [hers, copy, his, new] = ["alice", "copy", "bob", "new"].map(|name| self.dir.join(name));
         // Nobody else was there for the first message.
@@ -121,15 +50,15 @@ impl<'a> Scene<'a> {
             let read = texts.iter().map(|text| Ok((*text).to_owned()));
             [Err(Refusal::KeyPending)].into_iter().chain(read).collect::<Vec<Read>>()
         };
-        let bob = self.program(1, &his).await?;
-        let alice = self.program(0, &hers).await?;
-        self.say(&alice, "one").await?;
+        let bob = self.program(BOB, &his).await?;
+        let alice = self.program(ALICE, &hers).await?;
+        self.say(ALICE, &alice, "one").await?;
         copy_files(&hers, &copy);
-        self.say(&alice, "two").await?;
+        self.say(ALICE, &alice, "two").await?;
 
-        let alice = self.program(0, &copy).await?;
-        self.say(&alice, "three").await?;
-        let found = self.read(1, &bob).await?;
+        let alice = self.program(ALICE, &copy).await?;
+        self.say(ALICE, &alice, "three").await?;
+        let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("store-set-back", &found, &readable(&["one", "two", "three"])) {
             return Ok(Err(violation));
         }
@@ -138,42 +67,52 @@ impl<'a> Scene<'a> {
         let key = bob.begin_backup().await?;
         SimRuntime::sleep(A_WHILE).await;
         let platform = self.run.platform(635);
-        let (fill, owner) = (|bytes: &mut [u8]| platform.fill_random(bytes), &self.people[1]);
+        let (fill, owner) = (|bytes: &mut [u8]| platform.fill_random(bytes), &self.people[BOB]);
         let laptop = owner.identity().add_device(owner.cluster_id(), platform.wall_ms(), fill, |_| ());
         let laptop = laptop.expect("the first device has the user's key");
         owner.add_device(&laptop).await?;
         let client = self.run.load().connect(&platform, &laptop, None).await;
         let restored = Sealer::new(client, &self.dir.join("restored"));
         restored.restore_backup(&key).await?;
-        let found = self.read(1, &restored).await?;
+        let found = self.read(BOB, &restored).await?;
         if let Err(violation) = self.expect("backup-restored", &found, &readable(&["one", "two", "three"])) {
             return Ok(Err(violation));
         }
 
-        let bob = self.program(1, &new).await?;
-        let found = self.read(1, &bob).await?;
+        let bob = self.program(BOB, &new).await?;
+        let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("store-lost", &found, &[const { Err(Refusal::KeyPending) }; 4]) {
             return Ok(Err(violation));
         }
         SimRuntime::sleep(A_WHILE).await;
-        self.say(&alice, "four").await?;
-        let found = self.read(1, &bob).await?;
+        self.say(ALICE, &alice, "four").await?;
+        let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("key-given-again", &found, &readable(&["one", "two", "three", "four"])) {
             return Ok(Err(violation));
         }
 
         // Carol was a member all the time, but nobody could have sent her a key.
-        let carol = self.program(2, &self.dir.join("carol")).await?;
-        self.read(2, &carol).await?;
+        let carol = self.program(CAROL, &self.dir.join("carol")).await?;
+        self.read(CAROL, &carol).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(&alice, "five").await?;
-        let found = self.read(2, &carol).await?;
-        let withheld = [const { Err(Refusal::Withheld) }; 5].into_iter().chain([Ok("five".to_owned())]);
+        self.say(ALICE, &alice, "five").await?;
+        let found = self.read(CAROL, &carol).await?;
+        let expected = readable(&["one", "two", "three", "four", "five"]);
+        if let Err(violation) = self.expect("key-given-late", &found, &expected) {
+            return Ok(Err(violation));
+        }
+
+        // Both have lost their keys, so the sender has none to give.
+        let alice = self.program(ALICE, &self.dir.join("empty")).await?;
+        let bob = self.program(BOB, &self.dir.join("third")).await?;
+        self.read(BOB, &bob).await?;
+        SimRuntime::sleep(A_WHILE).await;
+        self.say(ALICE, &alice, "six").await?;
+        let found = self.read(BOB, &bob).await?;
+        let withheld = [const { Err(Refusal::Withheld) }; 6].into_iter().chain([Ok("six".to_owned())]);
         Ok(self.expect("key-withheld", &found, &withheld.collect::<Vec<_>>()))
     }
-}
 
-impl Scene<'_> {
     /// Uses one identity file on two machines, for the first time on both at once: both publish.
     async fn begin_twice(&self, plan: &Plan) -> Result<Result<(), Violation>, Error> {
         let mut random = Random::stream(plan.seed, "dave", 0);
@@ -190,8 +129,8 @@ impl Scene<'_> {
             sealer.publish(&publisher, room, &[Message::new(keys.to_owned())]).await.map(drop)
         };
         futures::try_join!(machine(633, "desk"), machine(634, "laptop"))?;
-        let alice = self.program(0, &self.dir.join("copy")).await?;
-        let mut found = self.read(0, &alice).await?;
+        let alice = self.program(ALICE, &self.dir.join("empty")).await?;
+        let mut found = self.read(ALICE, &alice).await?;
         let mut found = found.split_off(found.len() - 2);
         found.sort();
         Ok(self.expect("begun-twice", &found, &["desk", "laptop"].map(|text| Ok(text.to_owned()))))

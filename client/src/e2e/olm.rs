@@ -1,5 +1,7 @@
 //! The device's Olm account: one-time keys for others, and letters to and from their devices.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,14 @@ pub(super) struct Olm {
     pub read: u64,
     /// Nodes must forget the keys that they hold: their secret halves are lost.
     replaces: bool,
+}
+
+/// The keys that an account has made. It changes when a program makes keys or has published them.
+#[derive(PartialEq, Eq)]
+pub(super) struct Stock {
+    next_one_time_id: u64,
+    next_fallback_id: u64,
+    unpublished: BTreeSet<[u8; 32]>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,9 +72,24 @@ impl Olm {
     /// Returns whether nodes remember more of this device than its own store does. State is saved before it is sent,
     /// so that means that the store was set back.
     pub fn is_behind(&self, pool: &PublishKeysResponse) -> bool {
+        self.read < pool.letters_taken || self.stock().next_one_time_id < pool.highest_id
+    }
+
+    /// Returns whether the account was made [anew](Self::anew), and its keys are not published yet.
+    pub fn is_replacing(&self) -> bool {
+        self.replaces
+    }
+
+    /// The keys that this account has made.
+    pub fn stock(&self) -> Stock {
         let pickle = serde_json::to_value(self.account.pickle()).expect("a pickle is data");
-        let next = pickle["one_time_keys"]["next_key_id"].as_u64().expect("the format of vodozemac 0.11");
-        self.read < pool.letters_taken || next < pool.highest_id
+        let id = |keys: &str, name: &str| pickle[keys][name].as_u64().expect("the format of vodozemac 0.11");
+        let unpublished = self.account.one_time_keys().into_values().chain(self.account.fallback_key().into_values());
+        Stock {
+            next_one_time_id: id("one_time_keys", "next_key_id"),
+            next_fallback_id: id("fallback_keys", "key_id"),
+            unpublished: unpublished.map(|key| key.to_bytes()).collect(),
+        }
     }
 
     /// Saves the account.
@@ -73,9 +98,10 @@ impl Olm {
             .put(ACCOUNT, &AccountRecord { account: self.account.pickle(), read: self.read, replaces: self.replaces });
     }
 
-    /// Returns whether nodes hold too few keys.
-    pub fn is_wanting(pool: &PublishKeysResponse) -> bool {
-        pool.highest_id == 0 || pool.available < KEYS_LOW || pool.fallback_used
+    /// Returns whether nodes hold enough keys of this account, and none waits to be published.
+    pub fn is_settled(&self, pool: &PublishKeysResponse) -> bool {
+        let is_wanting = pool.highest_id == 0 || pool.available < KEYS_LOW || pool.fallback_used;
+        !is_wanting && !self.is_behind(pool) && self.stock().unpublished.is_empty()
     }
 
     /// The keys to publish, given what nodes hold: none, or keys that must be saved before they are sent. The same
@@ -113,9 +139,10 @@ impl Olm {
         (!request.one_time_keys.is_empty() || request.fallback_key.is_some()).then_some(request)
     }
 
-    /// Returns whether this device has an Olm session with another one.
-    pub fn knows<P: Platform>(records: &Records<'_, P>, device: DeviceId) -> Result<bool, Error> {
-        Ok(records.get::<Vec<SessionPickle>>(&place(device))?.is_some_and(|sessions| !sessions.is_empty()))
+    /// The devices with which this one has an Olm session.
+    pub fn partners<P: Platform>(records: &Records<'_, P>) -> Result<BTreeSet<DeviceId>, Error> {
+        let names = records.names(Self::PLACES)?;
+        Ok(names.iter().filter_map(|name| name.strip_prefix(Self::PLACES)?.parse().ok()).collect())
     }
 
     /// Marks the keys as published: nodes have them.

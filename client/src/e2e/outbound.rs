@@ -32,12 +32,28 @@ pub(super) struct Given {
     cert: Vec<u8>,
     /// Each device, with the index of the first message that it may read.
     pub to: BTreeMap<String, u32>,
+    /// Likewise, the devices that may read the session but have no confirmed letter: it is on its way, or could not
+    /// be sent.
+    #[serde(default)]
+    pub due: BTreeMap<String, u32>,
 }
 
 impl Given {
     /// Name of the record.
     pub fn place(session_id: &[u8]) -> String {
         format!("given/{}", Hex(session_id))
+    }
+
+    /// Records that a device's letter lies in its mailbox.
+    pub fn confirm(&mut self, device: String, from: u32) {
+        let from = self.first_index(&device).map_or(from, |earlier| earlier.min(from));
+        self.due.remove(&device);
+        self.to.insert(device, from);
+    }
+
+    /// The index of the first message that a device may read.
+    pub fn first_index(&self, device: &str) -> Option<u32> {
+        self.to.get(device).into_iter().chain(self.due.get(device)).copied().min()
     }
 
     /// The session's certificate.
@@ -91,7 +107,7 @@ impl OutboundSession {
             sealed: 0,
             given: Given {
                 cert: Signed::sign(cluster, &cert, &[&identity.device_key]).encode_to_vec(),
-                to: BTreeMap::new(),
+                ..Given::default()
             },
             stored: None,
         }
@@ -131,9 +147,9 @@ impl OutboundSession {
         self.sealed < messages_max && now_ms.saturating_sub(self.created_ms) < AGE_MAX_MS
     }
 
-    /// Returns whether the session is still for the same members, and all devices that have its key are live.
+    /// Returns whether the session is still for the same members, and all devices that may have its key are live.
     pub fn holds(&self, epoch: u64, live: &BTreeSet<String>) -> bool {
-        self.epoch == epoch && self.given.to.keys().all(|device| live.contains(device))
+        self.epoch == epoch && self.given.to.keys().chain(self.given.due.keys()).all(|device| live.contains(device))
     }
 
     /// The key from the next message on, for other devices, and for this one to read its own messages.

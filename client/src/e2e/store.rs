@@ -1,7 +1,8 @@
 //! The sealed store of a device's keys and sessions: one file per device, each record sealed separately.
 //!
-//! The file is locked while it is open, so that several programs of one device take turns and no ratchet is used
-//! twice. Changes are committed and synced before anything that depends on them is sent.
+//! Several programs of one device take turns: the file is locked during a transaction, so that no ratchet is used
+//! twice. A transaction is a synchronous closure, so nobody can hold the lock while waiting for a node. Changes are
+//! committed and synced before anything that depends on them is sent.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
-use redb::{Database, DatabaseError, ReadOnlyTable, ReadableDatabase, TableDefinition, TableError};
+use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadOnlyTable, ReadableDatabase, TableDefinition, TableError};
 use ring::hmac;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// The file of a device in `dir`. The first [`open`](Self::open) creates it.
+    /// The file of a device in `dir`. The first transaction creates it.
     pub fn new(identity: &Identity, dir: &Path) -> Self {
         let device = hmac::Key::new(hmac::HMAC_SHA256, identity.device_key.as_bytes());
         let key = hmac::sign(&device, CONTEXT);
@@ -56,29 +57,79 @@ impl Store {
         OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path).map(drop)
     }
 
-    /// Opens the file once no other program has it open.
-    pub async fn open<P: Platform>(&self, platform: &P) -> Result<Records<'_, P>, Error> {
+    /// Reads records. This syncs nothing, and other readers need not wait.
+    pub async fn read<P: Platform, T>(
+        &self,
+        platform: &P,
+        read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        read(&self.open(platform, Self::open_to_read).await?)
+    }
+
+    /// Reads and changes records, and commits the changes unless `change` fails.
+    pub async fn change<P: Platform, T>(
+        &self,
+        platform: &P,
+        change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut records = self.open(platform, Self::open_to_write).await?;
+        let result = change(&mut records)?;
+        records.commit()?;
+        Ok(result)
+    }
+
+    fn open_to_read(&self) -> Result<File, DatabaseError> {
+        match ReadOnlyDatabase::open(&self.path) {
+            Ok(database) => Ok(File::ReadOnly(database)),
+            Err(locked @ DatabaseError::DatabaseAlreadyOpen) => Err(locked),
+            // Only a writer creates the file, or repairs it after a program was killed.
+            Err(_) => self.open_to_write(),
+        }
+    }
+
+    fn open_to_write(&self) -> Result<File, DatabaseError> {
+        self.make()?;
+        Database::create(&self.path).map(File::Writable)
+    }
+
+    /// Opens the file once no other program has locked it.
+    async fn open<P: Platform>(
+        &self,
+        platform: &P,
+        open: fn(&Self) -> Result<File, DatabaseError>,
+    ) -> Result<Records<'_, P>, Error> {
         let begun = platform.now();
-        self.make().map_err(|error| failed(&self.path, error))?;
         loop {
-            match Database::create(&self.path) {
-                Ok(database) => {
-                    return Ok(Records { store: self, platform: platform.clone(), database, changes: BTreeMap::new() });
+            match open(self) {
+                Ok(file) => {
+                    return Ok(Records { store: self, platform: platform.clone(), file, changes: BTreeMap::new() });
                 }
-                Err(DatabaseError::DatabaseAlreadyOpen) if platform.now() - begun < PATIENCE => {
-                    platform.sleep(PAUSE).await;
+                Err(DatabaseError::DatabaseAlreadyOpen) if platform.now() - begun < PATIENCE => {}
+                Err(DatabaseError::DatabaseAlreadyOpen) => {
+                    let seconds = PATIENCE.as_secs();
+                    let why = format!("another program of this device has kept the file locked for {seconds} s");
+                    return Err(of_kind(ErrorCode::Overloaded, &self.path, why));
+                }
+                Err(error @ (DatabaseError::UpgradeRequired(_) | DatabaseError::LockProtocolMismatch)) => {
+                    return Err(of_kind(ErrorCode::VersionSkew, &self.path, error));
                 }
                 Err(error) => return Err(failed(&self.path, error)),
             }
+            platform.sleep(PAUSE).await;
         }
     }
 }
 
-/// The records of a device while its file is open.
+enum File {
+    ReadOnly(ReadOnlyDatabase),
+    Writable(Database),
+}
+
+/// The records of a device during a transaction.
 pub(super) struct Records<'a, P> {
     store: &'a Store,
     platform: P,
-    database: Database,
+    file: File,
     /// Uncommitted changes; `None` removes the record.
     changes: BTreeMap<String, Option<Zeroizing<Vec<u8>>>>,
 }
@@ -86,7 +137,6 @@ pub(super) struct Records<'a, P> {
 impl<P: Platform> Records<'_, P> {
     /// Reads a record, uncommitted changes included.
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let fail = |error: &dyn std::fmt::Display| failed(&self.store.path, error);
         let opened = match self.changes.get(name) {
             Some(Some(value)) => value.clone(),
             Some(None) => return Ok(None),
@@ -95,9 +145,11 @@ impl<P: Platform> Records<'_, P> {
                 None => return Ok(None),
             },
         };
-        serde_json::from_slice(&opened)
-            .map(Some)
-            .map_err(|_| fail(&format!("record {name} was written in a different format version")))
+        // The seal is intact, so the record is not damaged.
+        serde_json::from_slice(&opened).map(Some).map_err(|_| {
+            let why = format!("record {name} was written in a different format version");
+            of_kind(ErrorCode::VersionSkew, &self.store.path, why)
+        })
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -108,7 +160,11 @@ impl<P: Platform> Records<'_, P> {
 
     /// The committed records; `None` if nothing was ever committed.
     fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, Error> {
-        let transaction = self.database.begin_read().map_err(|error| failed(&self.store.path, error))?;
+        let transaction = match &self.file {
+            File::ReadOnly(database) => database.begin_read(),
+            File::Writable(database) => database.begin_read(),
+        };
+        let transaction = transaction.map_err(|error| failed(&self.store.path, error))?;
         match transaction.open_table(RECORDS) {
             Ok(table) => Ok(Some(table)),
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
@@ -149,10 +205,14 @@ impl<P: Platform> Records<'_, P> {
         self.changes.insert(name.into(), None);
     }
 
-    /// Writes all changes in one synced transaction.
+    /// Writes and syncs the changes so far, all or none.
     pub fn commit(&mut self) -> Result<(), Error> {
+        if self.changes.is_empty() {
+            return Ok(());
+        }
+        let File::Writable(database) = &self.file else { unreachable!("readers have no mutable records") };
         let fail = |error: &dyn std::fmt::Display| failed(&self.store.path, error);
-        let transaction = self.database.begin_write().map_err(|error| fail(&error))?;
+        let transaction = database.begin_write().map_err(|error| fail(&error))?;
         {
             let mut table = transaction.open_table(RECORDS).map_err(|error| fail(&error))?;
             for (name, value) in std::mem::take(&mut self.changes) {
@@ -171,6 +231,10 @@ impl<P: Platform> Records<'_, P> {
 }
 
 fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
-    let error = Error::new(ErrorCode::Corrupt, format!("keys of this device in {}: {error}", path.display()));
+    of_kind(ErrorCode::Corrupt, path, error)
+}
+
+fn of_kind(code: ErrorCode, path: &Path, error: impl std::fmt::Display) -> Error {
+    let error = Error::new(code, format!("keys of this device in {}: {error}", path.display()));
     Error { situation: Situation::KeyStore, ..error }
 }

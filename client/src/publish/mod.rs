@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_WINDOW};
 use unibus_proto::position::Sequence;
@@ -337,12 +337,30 @@ impl Publisher {
         self.push(v1::OutgoingMessage { headers: Vec::new(), body, part: true }, size).await
     }
 
+    /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting if the window is full.
+    pub(crate) fn try_enqueue(&self, message: &Message) -> Result<Option<Receipt>, Error> {
+        message.check()?;
+        let size = message.size();
+        let count = self.count.clone().try_acquire_owned().ok();
+        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
+        permits.map(|permits| self.admit(message.clone().into_wire(), size, permits)).transpose()
+    }
+
     async fn push(&self, message: v1::OutgoingMessage, size: usize) -> Result<Receipt, Error> {
         let (count, bytes) = (self.count.clone().acquire_owned(), self.bytes.clone());
         let count = count.await.map_err(|_| closed())?;
         let bytes = bytes.acquire_many_owned(size as u32).await.map_err(|_| closed())?;
+        self.admit(message, size, (count, bytes))
+    }
+
+    fn admit(
+        &self,
+        message: v1::OutgoingMessage,
+        size: usize,
+        permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    ) -> Result<Receipt, Error> {
         let (done, answer) = oneshot::channel();
-        let push = Push { message, size, traceparent: trace::current(), done, permits: (count, bytes) };
+        let push = Push { message, size, traceparent: trace::current(), done, permits };
         self.commands.send(Command::Push(push))?;
         Ok(Receipt { answer })
     }

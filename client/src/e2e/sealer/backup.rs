@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::signed::SignatureError;
-use unibus_proto::v1::{KeyBackup, ReadBackupResponse, Signed};
+use unibus_proto::v1::{BackedUpKey, KeyBackup, ReadBackupResponse, Signed};
 
 use super::Sealer;
 use super::reading::keep;
@@ -25,6 +25,13 @@ struct Kept {
     missing: Vec<String>,
     /// The reason why the last attempt to add them failed.
     trouble: Option<String>,
+}
+
+/// Sealed keys for one request to a backup, with the names of their records.
+struct Page {
+    version: u64,
+    keys: Vec<BackedUpKey>,
+    places: Vec<String>,
 }
 
 /// The state of the user's backup.
@@ -96,7 +103,8 @@ impl<P: Platform> Sealer<P> {
     /// The state of the user's backup; `None` if there is none.
     pub async fn backup(&self) -> Result<Option<BackupStatus>, Error> {
         let Some((backup, answer, of_earlier_key)) = self.signed_backup().await? else { return Ok(None) };
-        let kept = self.records().await?.get::<Kept>(RECORD)?.filter(|kept| kept.version == backup.version);
+        let kept = self.read(|records| records.get::<Kept>(RECORD)).await?;
+        let kept = kept.filter(|kept| kept.version == backup.version);
         Ok(Some(BackupStatus {
             version: backup.version,
             created_ms: backup.created_ms,
@@ -123,50 +131,52 @@ impl<P: Platform> Sealer<P> {
 
     /// Makes this device add its keys to the backup from now on.
     async fn join_backup(&self, version: u64, key: &RecoveryKey) -> Result<(), Error> {
-        {
-            let mut records = self.records().await?;
+        self.change(|records| {
             let missing = records.names(InboundSession::PLACES)?;
             records.put(RECORD, &Kept { version, key: key.clone(), missing, trouble: None });
-            records.commit()?;
-        }
+            Ok(())
+        })
+        .await?;
         self.back_up().await
     }
 
     /// Adds missing keys to the backup. A failure to do so is no error for the caller: [`backup`](Self::backup)
     /// reports it, and the next key triggers another attempt.
     pub(super) async fn back_up(&self) -> Result<(), Error> {
-        loop {
-            let (version, keys, places) = {
-                let records = self.records().await?;
-                let Some(kept) = records.get::<Kept>(RECORD)?.filter(|kept| !kept.missing.is_empty()) else {
-                    return Ok(());
+        while let Some(Page { version, keys, places }) = self.read(|records| self.missing_page(records)).await? {
+            let failed = self.client.put_backup(version, keys).await.err();
+            let note_result = |records: &mut Records<'_, P>| {
+                let Some(mut kept) = records.get::<Kept>(RECORD)?.filter(|kept| kept.version == version) else {
+                    return Ok(false);
                 };
-                let places: Vec<_> = kept.missing.iter().take(TOGETHER).cloned().collect();
-                let mut keys = Vec::with_capacity(places.len());
-                for place in &places {
-                    let Some(opening) = records.get::<InboundSession>(place)? else { continue };
-                    let (user, session_id) = (&self.client.identity().handle, InboundSession::session_of(place));
-                    let of = BackupSlot { user, version: kept.version, session_id: &session_id };
-                    keys.push(kept.key.seal(of, &opening, random(&self.client.core.platform)));
+                kept.trouble = failed.as_ref().map(ToString::to_string);
+                if failed.is_none() {
+                    kept.missing.retain(|place| !places.contains(place));
                 }
-                (kept.version, keys, places)
+                records.put(RECORD, &kept);
+                Ok(failed.is_none())
             };
-            let put = self.client.put_backup(version, keys).await;
-            let mut records = self.records().await?;
-            let Some(mut kept) = records.get::<Kept>(RECORD)?.filter(|kept| kept.version == version) else {
-                return Ok(());
-            };
-            let failed = put.err();
-            kept.trouble = failed.as_ref().map(ToString::to_string);
-            if failed.is_none() {
-                kept.missing.retain(|place| !places.contains(place));
-            }
-            records.put(RECORD, &kept);
-            records.commit()?;
-            if failed.is_some() {
-                return Ok(());
+            let goes_on = self.change(note_result).await?;
+            if !goes_on {
+                break;
             }
         }
+        Ok(())
+    }
+
+    /// The next keys that the backup lacks, if any.
+    fn missing_page(&self, records: &Records<'_, P>) -> Result<Option<Page>, Error> {
+        let Some(kept) = records.get::<Kept>(RECORD)?.filter(|kept| !kept.missing.is_empty()) else { return Ok(None) };
+        let places: Vec<_> = kept.missing.iter().take(TOGETHER).cloned().collect();
+        let mut keys = Vec::with_capacity(places.len());
+        for place in &places {
+            let Some(opening) = records.get::<InboundSession>(place)? else { continue };
+            let session_id = InboundSession::session_of(place);
+            let of =
+                BackupSlot { user: &self.client.identity().handle, version: kept.version, session_id: &session_id };
+            keys.push(kept.key.seal(of, &opening, random(&self.client.core.platform)));
+        }
+        Ok(Some(Page { version: kept.version, keys, places }))
     }
 
     /// Restores the keys of the user's backup, and adds those of this device from now on.
@@ -183,19 +193,20 @@ impl<P: Platform> Sealer<P> {
         }
         let mut restored = Restored { of_earlier_key, ..Restored::default() };
         while let Some(last) = answer.page.last().map(|key| key.session_id.clone()) {
-            let mut records = self.records().await?;
-            for sealed in &answer.page {
-                let opened = key.open(handle, backup.version, sealed);
-                let is_new = opened.map(|opening| keep(&mut records, &sealed.session_id, opening)).transpose()?;
-                let count = match is_new {
-                    None => &mut restored.refused,
-                    Some(true) => &mut restored.new,
-                    Some(false) => &mut restored.known,
-                };
-                *count += 1;
-            }
-            records.commit()?;
-            drop(records);
+            self.change(|records| {
+                for sealed in &answer.page {
+                    let opened = key.open(handle, backup.version, sealed);
+                    let is_new = opened.map(|opening| keep(records, &sealed.session_id, opening)).transpose()?;
+                    let count = match is_new {
+                        None => &mut restored.refused,
+                        Some(true) => &mut restored.new,
+                        Some(false) => &mut restored.known,
+                    };
+                    *count += 1;
+                }
+                Ok(())
+            })
+            .await?;
             answer = self.client.read_backup(&last).await?;
         }
         // Sessions that are already open may now reach further back.

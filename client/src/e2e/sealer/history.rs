@@ -12,6 +12,7 @@ use super::reading::keep;
 use super::{Sealer, backup};
 use crate::e2e::inbound::{Hex, InboundSession};
 use crate::e2e::olm::Olm;
+use crate::e2e::roster::Roster;
 use crate::e2e::store::Records;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -78,18 +79,7 @@ impl<P: Platform> Sealer<P> {
         let own = self.client.identity().device_id();
         let mut devices = self.member_devices(&state, room, user.as_str()).await?;
         devices.retain(|to| to.device != own);
-        let mut keys = SharedKeys::default();
-        {
-            let records = self.records().await?;
-            for place in records.names(InboundSession::PLACES)? {
-                let opening = records.get::<InboundSession>(&place)?.filter(|opening| opening.is_of(room));
-                let Some(opening) = opening.filter(|opening| opening.is_shared(&state.rosters[&room])) else {
-                    continue;
-                };
-                let proof: Option<String> = records.get(&proof_place(&InboundSession::session_of(&place)))?;
-                keys.keys.extend(proof.map(|proof| with_key(message(&proof), opening.exported())));
-            }
-        }
+        let keys = self.read(|records| shared_keys(records, room, &state.rosters[&room])).await?;
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
             return Ok(Some(given));
@@ -98,10 +88,9 @@ impl<P: Platform> Sealer<P> {
         blob.write(&keys.encode_to_vec()).await?;
         let history = RoomHistory { room_id: room.to_bytes(), keys: Some(blob.finish().await?) };
         for device in devices {
-            let records = self.records().await?;
-            let is_stranger = !Olm::knows(&records, device.device)?;
+            let is_stranger = !self.read(Olm::partners).await?.contains(&device.device);
             let content = Content::RoomHistory(history.clone());
-            match self.write(records, &device, content, is_stranger).await {
+            match self.write(&device, content, is_stranger).await {
                 Ok(true) => given.devices += 1,
                 Ok(false) => given.missed += 1,
                 // Its one-time key is malformed.
@@ -114,9 +103,9 @@ impl<P: Platform> Sealer<P> {
 
     /// Fetches the announced histories. One that cannot be fetched now is tried again with the next letters.
     pub(super) async fn take_histories(&self) -> Result<(), Error> {
-        let told = self.records().await?.names(PLACES)?;
+        let told = self.read(|records| records.names(PLACES)).await?;
         for place in told {
-            let Some(history) = self.records().await?.get::<String>(&place)? else { continue };
+            let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };
             let keys = match self.fetch_history(message(&history)).await {
                 Ok(keys) => keys,
                 Err(error) => {
@@ -127,12 +116,12 @@ impl<P: Platform> Sealer<P> {
                     SharedKeys::default()
                 }
             };
-            let mut records = self.records().await?;
-            for key in &keys.keys {
-                self.take_shared(&mut records, key)?;
-            }
-            records.remove(&place);
-            records.commit()?;
+            self.change(|records| {
+                keys.keys.iter().try_for_each(|key| self.take_shared(records, key))?;
+                records.remove(&place);
+                Ok(())
+            })
+            .await?;
         }
         Ok(())
     }
@@ -158,6 +147,20 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(())
     }
+}
+
+/// The keys of a room's sessions that may be passed on, each with the proof of its owner.
+fn shared_keys<P: Platform>(records: &Records<'_, P>, room: RoomId, roster: &Roster) -> Result<SharedKeys, Error> {
+    let mut keys = SharedKeys::default();
+    for place in records.names(InboundSession::PLACES)? {
+        let opening = records.get::<InboundSession>(&place)?;
+        let Some(opening) = opening.filter(|opening| opening.is_of(room) && opening.is_shared(roster)) else {
+            continue;
+        };
+        let proof: Option<String> = records.get(&proof_place(&InboundSession::session_of(&place)))?;
+        keys.keys.extend(proof.map(|proof| with_key(message(&proof), opening.exported())));
+    }
+    Ok(keys)
 }
 
 fn with_key(mut proof: SharedKey, exported: Bytes) -> SharedKey {

@@ -7,47 +7,38 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use parking_lot::MutexGuard;
+use serde::Serialize;
 use tokio::sync::Mutex;
-use unibus_proto::code::Outcome;
-use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use super::Refusal;
-use super::attached::Body;
 use super::inbound::InboundSession;
-use super::outbound::{Given, OutboundSession};
 use super::roster::Roster;
 use super::store::{Records, Store};
-use super::trust::Acquaintance;
 use crate::platform::Platform;
-use crate::{Ack, Client, Error, ErrorCode, Message, Publisher, RosterChange, Situation};
+use crate::{Client, Error, ErrorCode, RosterChange, Situation};
 
 mod ahead;
 mod backup;
 mod history;
 mod people;
+mod publishing;
 mod questions;
 mod reading;
 mod recipients;
 mod rosters;
+mod sharing;
 mod upkeep;
 
-use questions::Questions;
+use publishing::Checked;
 use reading::Absent;
 
 pub use backup::{BackupStatus, Restored};
 pub use history::GivenHistory;
 pub use reading::Opened;
 pub use rosters::RestoredRoster;
-
-/// Messages sealed for one write of the device's store.
-const SEALED_TOGETHER: usize = 128;
-/// A publisher looks for new members and devices at most this often.
-const FRESH: Duration = Duration::from_secs(1);
-/// Attempts to seal a message; members may change again during each.
-const SEALS_MAX: u32 = 16;
 
 /// Seals and opens messages for one device. Several sealers of a device take turns, also across programs.
 pub struct Sealer<P: Platform> {
@@ -56,8 +47,6 @@ pub struct Sealer<P: Platform> {
     store: OnceLock<Store>,
     /// Time, by a node's clock, at which all letters were known to be read.
     letters_read_ms: AtomicU64,
-    /// Requests for keys that were not answered yet.
-    questions: parking_lot::Mutex<Questions>,
     state: Mutex<State>,
 }
 
@@ -66,12 +55,11 @@ struct State {
     is_ready: bool,
     /// Subjects of encrypted rooms, with the room that each stood for when it was first seen.
     rooms: BTreeMap<String, RoomId>,
-    people: BTreeMap<Handle, Acquaintance>,
     /// Rosters that agree with what this device saw before.
     rosters: BTreeMap<RoomId, Roster>,
     /// The anchor of each roster when this program last compared it with the store.
     anchors: BTreeMap<RoomId, [u8; 32]>,
-    checked: BTreeMap<RoomId, Duration>,
+    checked: BTreeMap<RoomId, Checked>,
     openings: BTreeMap<Vec<u8>, InboundSession>,
     /// The range of places that was read of each room without a gap: the first and the last.
     passed: BTreeMap<RoomId, (u64, u64)>,
@@ -85,6 +73,8 @@ struct State {
     compared: BTreeSet<RoomId>,
     /// Time of the last look for requests for keys.
     attended: Option<Duration>,
+    /// The store had unanswered requests for keys at the last look.
+    has_questions: bool,
     /// Sessions with seen messages that are not saved yet.
     seen: BTreeSet<Vec<u8>>,
     /// A session was begun, and its key is not in the backup yet.
@@ -99,7 +89,6 @@ impl<P: Platform> Sealer<P> {
             dir: dir.to_owned(),
             store: OnceLock::new(),
             letters_read_ms: AtomicU64::default(),
-            questions: parking_lot::Mutex::default(),
             state: Mutex::default(),
         }
     }
@@ -113,12 +102,23 @@ impl<P: Platform> Sealer<P> {
         Ok(self.store.get_or_init(|| Store::new(self.client.identity(), &dir())))
     }
 
-    fn questions(&self) -> MutexGuard<'_, Questions> {
-        self.questions.lock()
+    /// See [`Store::read`].
+    async fn read<T>(&self, read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>) -> Result<T, Error> {
+        self.store().await?.read(&self.client.core.platform, read).await
     }
 
-    async fn records(&self) -> Result<Records<'_, P>, Error> {
-        self.store().await?.open(&self.client.core.platform).await
+    /// See [`Store::change`].
+    async fn change<T>(&self, change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>) -> Result<T, Error> {
+        self.store().await?.change(&self.client.core.platform, change).await
+    }
+
+    /// Saves one record.
+    async fn put(&self, place: &str, value: &impl Serialize) -> Result<(), Error> {
+        self.change(|records| {
+            records.put(place, value);
+            Ok(())
+        })
+        .await
     }
 
     /// The room of a subject, if it is encrypted. A subject that stood for an encrypted room before must stand for
@@ -157,7 +157,7 @@ impl<P: Platform> Sealer<P> {
         let place = room_place(subject.as_str());
         let mut known: Option<String> = match state.rooms.get(subject.as_str()) {
             Some(known) => Some(known.to_string()),
-            None => self.records().await?.get(&place)?,
+            None => self.read(|records| records.get(&place)).await?,
         };
         if let Some(other) = known.as_ref().and_then(|known| known.parse().ok()).filter(|known| *known != id)
             && self.let_go(state, subject.as_str(), other).await?
@@ -184,11 +184,7 @@ impl<P: Platform> Sealer<P> {
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
-            None if is_encrypted => {
-                let mut records = self.records().await?;
-                records.put(&place, &id.to_string());
-                records.commit()?;
-            }
+            None if is_encrypted => self.put(&place, &id.to_string()).await?,
             _ => {}
         }
         if is_encrypted {
@@ -210,10 +206,12 @@ impl<P: Platform> Sealer<P> {
         if !state.rosters.get(&room).is_some_and(Roster::is_closed) {
             return Ok(false);
         }
-        let mut records = self.records().await?;
-        records.remove(&room_place(subject));
-        rosters::forget(&mut records, room);
-        records.commit()?;
+        self.change(|records| {
+            records.remove(&room_place(subject));
+            rosters::forget(records, room);
+            Ok(())
+        })
+        .await?;
         state.rooms.remove(subject);
         Ok(true)
     }
@@ -231,131 +229,6 @@ impl<P: Platform> Sealer<P> {
         let (rooms, _) = self.client.list_rooms_page(Some(filter), PAGE_MAX, "").await?;
         let is_encrypted = rooms.iter().any(|room| room.policy.is_some_and(|policy| policy.encrypt));
         if is_encrypted { self.get_ready(&mut *self.state.lock().await).await } else { Ok(()) }
-    }
-
-    /// Publishes messages to an encrypted room, in order; returns once all are stored. If members leave meanwhile,
-    /// messages that were not stored yet are sealed again for the remaining ones.
-    pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
-        let handed_in = self.client.core.platform.now();
-        let (mut state, mut acks) = (self.state.lock().await, vec![None; messages.len()]);
-        self.attend(&mut state).await;
-        self.compare(&mut state, room).await?;
-        for _ in 0..SEALS_MAX {
-            let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
-            let mut receipts = Vec::with_capacity(left.len());
-            let mut records = self.records().await?;
-            // The next chunk is sealed while this one is on its way.
-            for some in left.chunks(SEALED_TOGETHER) {
-                let some = some.iter().map(|at| &messages[*at]).collect();
-                let epoch = state.rosters.get(&room).map(Roster::epoch);
-                let sealed = self.seal(&mut state, &mut records, room, some, handed_in).await;
-                let has_sent = !receipts.is_empty() || left.len() < messages.len();
-                let sealed = if has_sent { sealed.map_err(after_sending)? } else { sealed? };
-                if !receipts.is_empty() && state.rosters.get(&room).map(Roster::epoch) != epoch {
-                    // Messages before these were sealed for former members. If they are refused, these must not
-                    // overtake them.
-                    break;
-                }
-                for sealed in sealed {
-                    receipts.push(publisher.enqueue(sealed).await?);
-                }
-            }
-            drop(records);
-            for (at, receipt) in left.into_iter().zip(receipts) {
-                match receipt.await {
-                    Ok(ack) => acks[at] = Some(ack),
-                    Err(error) if error.code == ErrorCode::EpochStale => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            if let Some(acks) = acks.iter().copied().collect::<Option<Vec<Ack>>>() {
-                // Later readers do not see a message whose time to live is over, so no other message may refer to it.
-                if let (Some((session, index)), Some(ack)) = (state.sealed.remove(&room), acks.last())
-                    && publisher.ttl().is_none()
-                {
-                    state.stored.insert(room, (session, index, ack.sequence.0));
-                }
-                if std::mem::take(&mut state.has_new_keys) {
-                    self.back_up().await.map_err(after_sending)?;
-                }
-                return Ok(acks);
-            }
-            state.checked.remove(&room);
-        }
-        Err(Error::new(
-            ErrorCode::EpochStale,
-            format!(
-                "room {room}: the message was not sent, because the room's members changed during each of \
-                     {SEALS_MAX} attempts to encrypt and send it; try again"
-            ),
-        ))
-    }
-
-    async fn seal(
-        &self,
-        state: &mut State,
-        records: &mut Records<'_, P>,
-        room: RoomId,
-        messages: Vec<&Message>,
-        handed_in: Duration,
-    ) -> Result<Vec<Message>, Error> {
-        let (identity, cluster) = (self.client.identity(), self.client.cluster_id());
-        let platform = &self.client.core.platform;
-        let (now, now_ms) = (platform.now(), platform.wall_ms());
-        let place = OutboundSession::place(room);
-        let mut sealing = OutboundSession::load(records, room)?.filter(|sealing| sealing.is_young(now_ms));
-        // Measured at the start of the publish: at a distance, the check itself takes longer than it stays fresh.
-        let is_fresh = sealing.is_some() && state.checked.get(&room).is_some_and(|at| handed_in < *at + FRESH);
-        let recipients = if is_fresh { None } else { Some(self.recipients(state, records, room).await?) };
-        let roster = &state.rosters[&room];
-        if let Some(recipients) = &recipients {
-            let live = recipients.iter().map(|recipient| recipient.device.to_string()).collect();
-            sealing = sealing.filter(|sealing| sealing.holds(roster.epoch(), &live));
-        }
-        let mut sealing = match sealing {
-            Some(sealing) => sealing,
-            None => {
-                let new = OutboundSession::new(identity, cluster, room, roster, now_ms);
-                self.begin(state, records, new)?
-            }
-        };
-        if let Some(recipients) = recipients {
-            self.share(records, &mut sealing, &place, recipients).await?;
-            state.checked.insert(room, now);
-        }
-        let stored = state.stored.get(&room).filter(|(session, ..)| *session == sealing.last().0);
-        sealing.stored = stored.map(|(_, index, place)| (*index, *place));
-        let author = identity.device_name();
-        let sealed = messages.into_iter().map(|message| {
-            let body = Body::of(platform, message.body.clone());
-            let body = sealing.seal(&author, room, &message.headers, body, now_ms);
-            Message { headers: message.headers.clone(), body }
-        });
-        let sealed = sealed.collect();
-        state.sealed.insert(room, sealing.last());
-        records.put(&place, &sealing);
-        records.commit()?;
-        Ok(sealed)
-    }
-
-    /// Begins to use a new session, and saves its key so that this device reads its own messages as others do.
-    fn begin(
-        &self,
-        state: &mut State,
-        records: &mut Records<'_, P>,
-        sealing: OutboundSession,
-    ) -> Result<OutboundSession, Error> {
-        let letter = self.letter(None);
-        let device_key = self.client.identity().device_key.verifying_key();
-        let own = InboundSession::of(&letter, &sealing.key(), self.client.cluster_id(), device_key.as_bytes());
-        let (id, opening) = own.ok_or_else(|| Error::new(ErrorCode::Internal, "a new session is not its own"))?;
-        let place = InboundSession::place(&id);
-        records.put(&place, &opening);
-        records.put(&Given::place(&id), &sealing.given);
-        history::keep_proof(records, &id, &letter, &sealing.key());
-        backup::note(records, &place)?;
-        state.has_new_keys = true;
-        Ok(sealing)
     }
 
     /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
@@ -378,7 +251,7 @@ impl<P: Platform> Sealer<P> {
         if !stands(&state) {
             self.read_roster(&mut state, change.room_id).await?;
         } else if state.has_new_anchor(change.room_id) {
-            self.check_roster(&mut state, &mut self.records().await?, change.room_id, None).await?;
+            self.check_roster(&mut state, change.room_id, None).await?;
         }
         if !stands(&state) {
             return Ok(Some(Refusal::Forged));
@@ -388,11 +261,6 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(None)
     }
-}
-
-/// Corrects the error of a step that changed nothing itself, but came after messages were sent.
-fn after_sending(error: Error) -> Error {
-    Error { outcome: Outcome::Unknown, ..error }
 }
 
 /// The record of the room that a subject stands for.

@@ -1,8 +1,10 @@
 //! The users that this device has met, and how far their keys are trusted.
 
+use std::collections::BTreeMap;
+
 use unibus_proto::id::{DeviceId, Handle};
 
-use super::{Sealer, State};
+use super::Sealer;
 use crate::e2e::store::Records;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
 use crate::platform::Platform;
@@ -18,48 +20,68 @@ impl<P: Platform> Sealer<P> {
         Devices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
     }
 
-    /// Updates the known state of a user; an error if it contradicts what was known. `replaced` is accepted only if
-    /// the room's admins have signed the new key as well.
-    pub(super) fn meet(
+    /// Those of `users` that this device has met, in any of its programs.
+    pub(super) async fn acquaintances(
         &self,
-        state: &mut State,
-        records: &mut Records<'_, P>,
-        devices: &Devices,
-        replaced: Option<&ReplacedKey>,
-    ) -> Result<(), Error> {
-        let before = Self::acquaintance(state, records, &devices.user)?;
-        let is_replaced = replaced.is_some_and(|replaced| replaced.fingerprint == devices.fingerprint);
-        let comparable = before.clone().filter(|before| before.fingerprint == devices.fingerprint || !is_replaced);
-        let known = Acquaintance::meet(comparable, devices, self.client.core.platform.wall_ms())?;
-        if before.as_ref() != Some(&known) {
-            known.save(records, &devices.user);
-        }
-        state.people.insert(devices.user.clone(), known);
-        Ok(())
+        users: impl IntoIterator<Item = &Handle>,
+    ) -> Result<BTreeMap<Handle, Acquaintance>, Error> {
+        self.read(|records| {
+            let mut known = BTreeMap::new();
+            for user in users {
+                known.extend(Acquaintance::load(records, user)?.map(|person| (user.clone(), person)));
+            }
+            Ok(known)
+        })
+        .await
     }
 
-    fn acquaintance(state: &State, records: &Records<'_, P>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
-        match state.people.get(user) {
-            Some(known) => Ok(Some(known.clone())),
-            None => Acquaintance::load(records, user),
+    /// Updates the known state of users; an error if it contradicts what was `known` before their devices were read.
+    /// `replaced` is accepted only if the room's admins have signed the new key as well.
+    pub(super) async fn meet(
+        &self,
+        known: &BTreeMap<Handle, Acquaintance>,
+        users: &[Devices],
+        replaced: Option<&ReplacedKey>,
+    ) -> Result<(), Error> {
+        let mut changed = Vec::new();
+        for devices in users {
+            let before = known.get(&devices.user);
+            let is_replaced = replaced.is_some_and(|replaced| replaced.fingerprint == devices.fingerprint);
+            let comparable = before.filter(|before| before.fingerprint == devices.fingerprint || !is_replaced);
+            let person = Acquaintance::meet(comparable.cloned(), devices, self.client.core.platform.wall_ms())?;
+            if before != Some(&person) {
+                changed.push((&devices.user, person));
+            }
         }
+        if changed.is_empty() {
+            return Ok(());
+        }
+
+        self.change(|records| {
+            for (user, person) in changed {
+                // What another program has saved meanwhile may be later. The next check compares with it.
+                if Acquaintance::load(records, user)?.as_ref() == known.get(user) {
+                    person.save(records, user);
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Records a change of a user's key, unless the admin's signature is by another key than this device knows the
     /// admin by. [`replaced_keys`](Self::replaced_keys) lists the change until one of the user's devices is compared.
     pub(super) async fn note_replaced(
         &self,
-        state: &State,
-        records: &mut Records<'_, P>,
         user: &Handle,
         replaced: ReplacedKey,
     ) -> Result<Option<ReplacedKey>, Error> {
         let place = format!("{REPLACED}{user}");
-        if records.get::<ReplacedKey>(&place)?.as_ref() == Some(&replaced) {
+        if self.read(|records| records.get::<ReplacedKey>(&place)).await?.as_ref() == Some(&replaced) {
             return Ok(Some(replaced));
         }
         let Ok(admin) = replaced.by.parse::<Handle>() else { return Ok(None) };
-        let known = Self::acquaintance(state, records, &admin)?;
+        let known = self.acquaintances([&admin]).await?.remove(&admin);
         if known.is_some_and(|known| known.fingerprint != replaced.by_fingerprint) {
             // The admin's own key may have been replaced since.
             let admin = self.client.user(&admin).await?;
@@ -67,7 +89,7 @@ impl<P: Platform> Sealer<P> {
                 return Ok(None);
             }
         }
-        records.put(&place, &replaced);
+        self.put(&place, &replaced).await?;
         Ok(Some(replaced))
     }
 
@@ -77,17 +99,19 @@ impl<P: Platform> Sealer<P> {
         if !self.store().await?.exists() {
             return Ok(Vec::new());
         }
-        let records = self.records().await?;
-        let mut replaced = Vec::new();
-        for place in records.names(REPLACED)? {
-            let Ok(user) = place.trim_start_matches(REPLACED).parse::<Handle>() else { continue };
-            let Some(key) = records.get::<ReplacedKey>(&place)? else { continue };
-            let known = Acquaintance::load(&records, &user)?.filter(|known| known.fingerprint == key.fingerprint);
-            if known.is_none_or(|known| known.verified_ms.is_none()) {
-                replaced.push((user, key));
+        self.read(|records| {
+            let mut replaced = Vec::new();
+            for place in records.names(REPLACED)? {
+                let Ok(user) = place.trim_start_matches(REPLACED).parse::<Handle>() else { continue };
+                let Some(key) = records.get::<ReplacedKey>(&place)? else { continue };
+                let known = Acquaintance::load(records, &user)?.filter(|known| known.fingerprint == key.fingerprint);
+                if known.is_none_or(|known| known.verified_ms.is_none()) {
+                    replaced.push((user, key));
+                }
             }
-        }
-        Ok(replaced)
+            Ok(replaced)
+        })
+        .await
     }
 
     /// The last change of a user's key, as a node shows it and an admin has signed it.
@@ -101,7 +125,7 @@ impl<P: Platform> Sealer<P> {
         if !self.store().await?.exists() {
             return Ok(None);
         }
-        Acquaintance::load(&self.records().await?, user)
+        self.read(|records| Acquaintance::load(records, user)).await
     }
 
     /// Trusts a user's key from now on because one of the user's devices was compared: `device` is the id that the
@@ -112,7 +136,7 @@ impl<P: Platform> Sealer<P> {
             Some(user) => vec![user.clone()],
             None => {
                 let own = self.client.identity().handle.clone();
-                let known = Acquaintance::all(&self.records().await?)?;
+                let known = self.read(Acquaintance::all).await?;
                 [own.clone()].into_iter().chain(known.into_iter().filter(|user| *user != own)).collect()
             }
         };
@@ -121,12 +145,13 @@ impl<P: Platform> Sealer<P> {
             if !devices.live.iter().any(|live| live.id == device) {
                 continue;
             }
-            let mut records = self.records().await?;
-            let before = Acquaintance::load(&records, &user)?;
-            let known = Acquaintance::verify(before, &devices, self.client.core.platform.wall_ms())?;
-            known.save(&mut records, &user);
-            records.commit()?;
-            self.state.lock().await.people.insert(user.clone(), known.clone());
+            let verify = |records: &mut Records<'_, P>| {
+                let before = Acquaintance::load(records, &user)?;
+                let known = Acquaintance::verify(before, &devices, self.client.core.platform.wall_ms())?;
+                known.save(records, &user);
+                Ok(known)
+            };
+            let known = self.change(verify).await?;
             return Ok((user, known));
         }
         let whose = user.map_or("any user known to this device".into(), ToString::to_string);

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{
-    DeviceBundle, DeviceLetter, ReadMailboxResponse, SealedBody, SessionKey, device_letter::Content,
+    DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, SealedBody, SessionKey, device_letter::Content,
 };
 
-use super::{Sealer, State, backup, history};
+use super::{Sealer, State, backup, history, questions};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::{InboundSession, Shown};
 use crate::e2e::olm::Olm;
@@ -48,28 +48,18 @@ pub struct Opened {
 impl<P: Platform> Sealer<P> {
     /// Reads the device's letters and returns whether there were any.
     pub(super) async fn read_letters(&self, state: &mut State) -> Result<bool, Error> {
-        let read = Olm::load(&self.records().await?, self.client.identity())?.read;
+        let look = |records: &Records<'_, P>| {
+            state.has_questions = questions::are_waiting(records)?;
+            Ok(Olm::load(records, self.client.identity())?.read)
+        };
+        let read = self.read(look).await?;
         let ReadMailboxResponse { mail, time_ms } = self.client.read_mailbox(read, 0).await?;
         let Some(last) = mail.last().map(|letter| letter.sequence) else {
             self.take_histories().await?;
             self.letters_read_ms.fetch_max(time_ms, Ordering::Relaxed);
             return Ok(false);
         };
-        let (identity, cluster) = (self.client.identity(), self.client.cluster_id());
-        {
-            let mut records = self.records().await?;
-            let mut olm = Olm::load(&records, identity)?;
-            // Another program of this device may have read some of them meanwhile.
-            let read = olm.read;
-            for letter in mail.iter().filter(|letter| letter.sequence > read) {
-                if let Some(letter) = olm.open(&mut records, identity, cluster, letter)? {
-                    self.take(&mut records, letter)?;
-                }
-            }
-            olm.read = olm.read.max(last);
-            olm.save(&mut records);
-            records.commit()?;
-        }
+        state.has_questions |= self.change(|records| self.open_letters(records, &mail)).await?;
         self.client.take_mail(last).await?;
         self.take_histories().await?;
         state.absent.clear();
@@ -78,16 +68,30 @@ impl<P: Platform> Sealer<P> {
         Ok(true)
     }
 
-    fn take(&self, records: &mut Records<'_, P>, letter: DeviceLetter) -> Result<(), Error> {
-        match &letter.content {
-            Some(Content::SessionKey(key)) => self.take_key(records, &letter, key)?,
-            Some(Content::KeyRequest(request)) => self.note_question(letter.from, request.clone()),
-            Some(Content::KeyWithheld(answer)) => Self::note_withheld(records, letter.from.as_ref(), answer)?,
-            Some(Content::RoomHistory(told)) => history::note(records, told),
-            // A content of a later version.
-            None => {}
+    /// Saves the content of letters, and returns whether some are requests for keys.
+    fn open_letters(&self, records: &mut Records<'_, P>, mail: &[Mail]) -> Result<bool, Error> {
+        let identity = self.client.identity();
+        let mut olm = Olm::load(records, identity)?;
+        let mut requests = Vec::new();
+        // Another program of this device may have read some of them meanwhile.
+        let read = olm.read;
+        for mail in mail.iter().filter(|mail| mail.sequence > read) {
+            olm.read = mail.sequence;
+            let Some(letter) = olm.open(records, identity, self.client.cluster_id(), mail)? else { continue };
+            match &letter.content {
+                Some(Content::SessionKey(key)) => self.take_key(records, &letter, key)?,
+                Some(Content::KeyRequest(request)) => requests.extend(letter.from.map(|from| (from, request.clone()))),
+                Some(Content::KeyWithheld(answer)) => Self::note_withheld(records, letter.from.as_ref(), answer)?,
+                Some(Content::RoomHistory(told)) => history::note(records, told),
+                // A content of a later version.
+                None => {}
+            }
         }
-        Ok(())
+        olm.save(records);
+
+        let has_requests = !requests.is_empty();
+        questions::note(records, requests)?;
+        Ok(has_requests)
     }
 
     fn take_key(&self, records: &mut Records<'_, P>, letter: &DeviceLetter, key: &SessionKey) -> Result<(), Error> {
@@ -190,6 +194,10 @@ impl<P: Platform> Sealer<P> {
                 return Ok(Some(refusal));
             }
             is_read = !self.read_letters(state).await?;
+            // Only after letters were taken, which shows that the cluster has a majority to store the answers.
+            if !is_read {
+                self.answer(state).await;
+            }
         }
     }
 
@@ -197,9 +205,8 @@ impl<P: Platform> Sealer<P> {
     /// open later messages of the session.
     async fn load_key(&self, state: &mut State, sealed: &SealedBody) -> Result<bool, Error> {
         let id = &sealed.session_id[..];
-        let Some(kept) = self.records().await?.get::<InboundSession>(&InboundSession::place(id))? else {
-            return Ok(false);
-        };
+        let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::place(id))).await?;
+        let Some(kept) = kept else { return Ok(false) };
         let reaches = kept.reaches(&sealed.ciphertext);
         let is_news = match state.openings.get_mut(id) {
             Some(known) => known.extend(kept),
@@ -215,13 +222,19 @@ impl<P: Platform> Sealer<P> {
         if seen.is_empty() {
             return Ok(());
         }
-        let mut records = self.records().await?;
-        for id in seen {
-            if let Some(opening) = state.openings.get(&id) {
-                records.put(&InboundSession::place(&id), opening);
+        self.change(|records| {
+            for id in seen {
+                let Some(opening) = state.openings.get_mut(&id) else { continue };
+                let place = InboundSession::place(&id);
+                // Another program may have saved the key from an earlier message on.
+                if let Some(saved) = records.get(&place)? {
+                    opening.extend(saved);
+                }
+                records.put(&place, opening);
             }
-        }
-        records.commit()
+            Ok(())
+        })
+        .await
     }
 }
 

@@ -32,11 +32,9 @@ impl<P: Platform> Sealer<P> {
     /// The roster that nodes show for an encrypted room, if this device refuses it because changes are missing.
     /// Changes nothing. A roster with another creation is an error, since no restore explains it.
     pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
-        let records = self.records().await?;
-        let known: Option<String> = records.get(&room_place(subject.as_str()))?;
+        let known: Option<String> = self.read(|records| records.get(&room_place(subject.as_str()))).await?;
         let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
-        let seen = Seen::load(&records, room)?;
-        drop(records);
+        let seen = self.read(|records| Seen::load(records, room)).await?;
 
         let mut roster = Roster::new(room, self.client.cluster_id());
         self.fetch_events(room, &mut roster).await?;
@@ -49,29 +47,20 @@ impl<P: Platform> Sealer<P> {
     /// on. A lying node looks the same as a restore, so a person must confirm that there was one.
     pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
         let mut state = self.state.lock().await;
-        let mut records = self.records().await?;
-        records.put(&anchor_place(roster.room), &roster.anchor);
-        // The session's certificate may name a lost event, and readers would refuse its messages.
-        records.remove(&OutboundSession::place(roster.room));
         state.drop_roster(roster.room);
-        records.commit()
+        self.change(|records| {
+            records.put(&anchor_place(roster.room), &roster.anchor);
+            // The session's certificate may name a lost event, and readers would refuse its messages.
+            records.remove(&OutboundSession::place(roster.room));
+            Ok(())
+        })
+        .await
     }
 
-    /// Brings a room's roster in `state` up to date. The caller must not have the store open.
+    /// Brings a room's roster in `state` up to date.
     pub(super) async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
         let new = self.fetch_roster(state, room).await?;
-        self.check_roster(state, &mut self.records().await?, room, new).await
-    }
-
-    /// Like [`read_roster`](Self::read_roster), for a caller that has the store open.
-    pub(super) async fn read_roster_with(
-        &self,
-        state: &mut State,
-        records: &mut Records<'_, P>,
-        room: RoomId,
-    ) -> Result<(), Error> {
-        let new = self.fetch_roster(state, room).await?;
-        self.check_roster(state, records, room, new).await
+        self.check_roster(state, room, new).await
     }
 
     /// Extends the roster in `state`, or returns a new one. A new roster stays out of `state` until it is checked:
@@ -107,23 +96,37 @@ impl<P: Platform> Sealer<P> {
 
     /// Compares the `new` roster, or else the one in `state`, with the store, and saves its hashes. After an error,
     /// `state` has no roster of the room.
-    pub(super) async fn check_roster(
-        &self,
-        state: &mut State,
-        records: &mut Records<'_, P>,
-        room: RoomId,
-        new: Option<Roster>,
-    ) -> Result<(), Error> {
+    pub(super) async fn check_roster(&self, state: &mut State, room: RoomId, new: Option<Roster>) -> Result<(), Error> {
         let compared = state.anchors.get(&room).copied();
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
-        let seen = Seen::load(records, room)?;
-        seen.check_creation(room, &roster)?;
-        if seen.is_ahead_of(&roster) {
-            // Another program of this device may have read the roster later than this one. Reads are linearizable,
-            // and the store is locked now, so even a lagging node must show the anchor this time.
-            self.fetch_events(room, &mut roster).await?;
+        let mut seen = self.read(|records| Seen::load(records, room)).await?;
+        loop {
+            self.compare_roster(room, &mut roster, &seen).await?;
+            let found = Seen { creation: roster.creation(), anchor: roster.anchor() };
+            // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
+            if found.anchor == compared || found == seen {
+                break;
+            }
+            let saved = self.change(|records| found.replace(records, room, &seen)).await?;
+            if saved == seen {
+                break;
+            }
+            seen = saved;
         }
-        if seen.is_ahead_of(&roster) {
+        state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
+        state.rosters.insert(room, roster);
+        Ok(())
+    }
+
+    /// Refuses a roster that contradicts what was `seen`, or lacks a part of it.
+    async fn compare_roster(&self, room: RoomId, roster: &mut Roster, seen: &Seen) -> Result<(), Error> {
+        seen.check_creation(room, roster)?;
+        if seen.is_ahead_of(roster) {
+            // Another program of this device may have read the roster later than this one. Reads are linearizable,
+            // so even a lagging node must show the anchor this time.
+            self.fetch_events(room, roster).await?;
+        }
+        if seen.is_ahead_of(roster) {
             let subject = roster.subject();
             let message = format!(
                 "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
@@ -133,15 +136,6 @@ impl<P: Platform> Sealer<P> {
             );
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
-
-        // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
-        if roster.anchor() != compared && (seen.creation, seen.anchor) != (roster.creation(), roster.anchor()) {
-            records.put(&creation_place(room), &roster.creation());
-            records.put(&anchor_place(room), &roster.anchor());
-            records.commit()?;
-        }
-        state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
-        state.rosters.insert(room, roster);
         Ok(())
     }
 }
@@ -160,6 +154,7 @@ impl State {
 }
 
 /// The hashes that the store has of a room's roster.
+#[derive(PartialEq, Eq)]
 struct Seen {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
@@ -169,6 +164,17 @@ impl Seen {
     fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
         let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
         Ok(Self { creation: hash(creation_place(room))?, anchor: hash(anchor_place(room))? })
+    }
+
+    /// Saves these hashes unless another program has changed them since they were `expected`. Returns those that the
+    /// store had.
+    fn replace<P: Platform>(&self, records: &mut Records<'_, P>, room: RoomId, expected: &Self) -> Result<Self, Error> {
+        let saved = Self::load(records, room)?;
+        if saved == *expected {
+            records.put(&creation_place(room), &self.creation);
+            records.put(&anchor_place(room), &self.anchor);
+        }
+        Ok(saved)
     }
 
     fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {

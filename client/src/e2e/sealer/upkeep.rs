@@ -8,7 +8,7 @@ use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
 
 use super::{Sealer, State};
 use crate::e2e::inbound::InboundSession;
-use crate::e2e::olm::Olm;
+use crate::e2e::olm::{Olm, Stock};
 use crate::e2e::outbound::OutboundSession;
 use crate::e2e::store::Records;
 use crate::platform::Platform;
@@ -19,6 +19,26 @@ const ATTEND_EVERY: Duration = Duration::from_secs(10);
 /// Attempts to publish one-time keys. Two machines with one identity that begin at the same time take turns; more
 /// attempts than these mean that both go on.
 const TRIES_MAX: u32 = 8;
+
+/// A reason to distrust the store, beyond what the pool of one-time keys shows.
+#[derive(PartialEq, Eq)]
+enum Doubt {
+    None,
+    /// Nodes have a later message of this device than the store knows of.
+    SetBack,
+    /// Nodes have other keys under the ids of this stock.
+    Refused(Stock),
+}
+
+/// The result of an attempt to make one-time keys.
+enum Made {
+    /// Keys to publish, and the account's stock with them.
+    Keys(PublishKeysRequest, Stock),
+    /// Nodes have enough keys.
+    Nothing,
+    /// Another program has made or published keys meanwhile, so the pool must be read again.
+    ByAnother,
+}
 
 impl<P: Platform> Sealer<P> {
     /// Makes this device able to receive the keys of encrypted rooms, also while it is away.
@@ -36,39 +56,78 @@ impl<P: Platform> Sealer<P> {
 
     /// Publishes one-time keys to replace those that others have taken. `set_back`: this device is known to have lost
     /// state and must begin anew.
-    pub(super) async fn offer_keys(&self, mut set_back: bool) -> Result<(), Error> {
+    pub(super) async fn offer_keys(&self, set_back: bool) -> Result<(), Error> {
+        let mut doubt = if set_back { Doubt::SetBack } else { Doubt::None };
         let mut tries = 1;
-        loop {
-            match self.offer_keys_once(set_back).await {
+        while let Some((request, stock)) = self.keys_to_offer(&doubt).await? {
+            match self.client.publish_keys(request).await {
+                Ok(_) => return self.note_published(&stock).await,
                 // Another machine uses this identity, and published keys with these ids first.
-                Err(error) if error.code == ErrorCode::IdReused && tries < TRIES_MAX => set_back = true,
+                Err(error) if error.code == ErrorCode::IdReused && tries < TRIES_MAX => doubt = Doubt::Refused(stock),
                 Err(error) if error.code == ErrorCode::IdReused => return Err(self.used_twice(&error)),
-                offered => return offered,
+                Err(error) => return Err(error),
             }
             tries += 1;
         }
+        Ok(())
     }
 
-    async fn offer_keys_once(&self, set_back: bool) -> Result<(), Error> {
-        let mut pool = self.client.publish_keys(PublishKeysRequest::default()).await?;
-        let (identity, cluster) = (self.client.identity(), self.client.cluster_id());
-        let mut records = self.records().await?;
-        if Olm::is_wanting(&pool) {
-            // Another program of this device may have published some before it closed the file.
-            pool = self.client.publish_keys(PublishKeysRequest::default()).await?;
+    /// The saved keys that nodes lack, if any, and the account's stock with them.
+    async fn keys_to_offer(&self, doubt: &Doubt) -> Result<Option<(PublishKeysRequest, Stock)>, Error> {
+        loop {
+            let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
+            let pool = self.client.publish_keys(PublishKeysRequest::default()).await?;
+            if *doubt == Doubt::None && before.is_settled(&pool) {
+                return Ok(None);
+            }
+            match self.change(|records| self.make_keys(records, &before.stock(), &pool, doubt)).await? {
+                Made::Keys(request, stock) => return Ok(Some((request, stock))),
+                Made::Nothing => return Ok(None),
+                Made::ByAnother => {}
+            }
         }
-        let mut olm = Olm::load(&records, identity)?;
-        if set_back || olm.is_behind(&pool) {
-            olm = self.begin_anew(&mut records, &pool)?;
+    }
+
+    async fn note_published(&self, stock: &Stock) -> Result<(), Error> {
+        self.change(|records| {
+            let mut olm = Olm::load(records, self.client.identity())?;
+            // Otherwise another program has published the same keys, or has made more and will publish all.
+            if olm.stock() == *stock {
+                olm.published();
+                olm.save(records);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Makes the keys that `pool` lacks, and saves them first: a published key whose secret half is lost would open
+    /// nothing. `before` is the account's stock before the pool was read.
+    fn make_keys(
+        &self,
+        records: &mut Records<'_, P>,
+        before: &Stock,
+        pool: &PublishKeysResponse,
+        doubt: &Doubt,
+    ) -> Result<Made, Error> {
+        let identity = self.client.identity();
+        let mut olm = Olm::load(records, identity)?;
+        if olm.stock() != *before {
+            return Ok(Made::ByAnother);
         }
-        let Some(request) = olm.unpublished(identity, cluster, &pool) else { return Ok(()) };
-        // Saved first: a published key whose secret half is lost would open nothing.
-        olm.save(&mut records);
-        records.commit()?;
-        self.client.publish_keys(request).await?;
-        olm.published();
-        olm.save(&mut records);
-        records.commit()
+
+        let is_spoilt = olm.is_behind(pool) || matches!(doubt, Doubt::Refused(stock) if stock == before);
+        if is_spoilt || *doubt == Doubt::SetBack {
+            self.forget_ratchets(records)?;
+            // If another program has just made a new account, a second one would reuse the ids of its keys.
+            if is_spoilt || !olm.is_replacing() {
+                olm = Olm::anew(identity, pool);
+            }
+        }
+
+        let Some(request) = olm.unpublished(identity, self.client.cluster_id(), pool) else { return Ok(Made::Nothing) };
+        olm.save(records);
+        Ok(Made::Keys(request, olm.stock()))
     }
 
     /// The error for two machines that keep publishing one-time keys of the same device.
@@ -90,19 +149,19 @@ impl<P: Platform> Sealer<P> {
 
     /// Forgets every ratchet that may have advanced elsewhere: with an old one, two messages would be sealed alike.
     /// Inbound sessions stay.
-    fn begin_anew(&self, records: &mut Records<'_, P>, pool: &PublishKeysResponse) -> Result<Olm, Error> {
+    fn forget_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
         for place in [records.names(Olm::PLACES)?, records.names(OutboundSession::PLACES)?].concat() {
             records.remove(&place);
         }
         self.client.core.events.emit(ClientEvent::KeysSetBack);
-        Ok(Olm::anew(self.client.identity(), pool))
+        Ok(())
     }
 
     /// Compares the outbound session of a room with the state of the nodes, once, before it is used.
     pub(super) async fn compare(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
         if !state.compared.contains(&room) {
             // A room without a session gets a new one, which needs no check.
-            let has_session = OutboundSession::load(&self.records().await?, room)?.is_some();
+            let has_session = self.read(|records| OutboundSession::load(records, room)).await?.is_some();
             if has_session && self.is_behind(room).await? {
                 self.offer_keys(true).await?;
             }
@@ -114,13 +173,15 @@ impl<P: Platform> Sealer<P> {
     async fn is_behind(&self, room: RoomId) -> Result<bool, Error> {
         let last = self.client.last_sealed(room).await?;
         // Read after the request to the node: another program of this device saves its messages before it sends them.
-        let records = self.records().await?;
-        let Some(sealing) = OutboundSession::load(&records, room)? else { return Ok(false) };
-        Ok(match &last.session_id[..] {
-            [] => false,
-            same if same == sealing.id() => last.index >= sealing.next_index(),
-            other => records.get::<InboundSession>(&InboundSession::place(other))?.is_none(),
+        self.read(|records| {
+            let Some(sealing) = OutboundSession::load(records, room)? else { return Ok(false) };
+            Ok(match &last.session_id[..] {
+                [] => false,
+                same if same == sealing.id() => last.index >= sealing.next_index(),
+                other => records.get::<InboundSession>(&InboundSession::place(other))?.is_none(),
+            })
         })
+        .await
     }
 
     /// Looks for requests for keys every few seconds and answers them. A failure does not keep this device from

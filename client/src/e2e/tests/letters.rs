@@ -10,21 +10,31 @@ use unibus_proto::v1::{
 };
 
 use super::identity;
-use crate::TokioPlatform;
 use crate::e2e::olm::Olm;
-use crate::e2e::store::Store;
+use crate::e2e::store::{Records, Store};
+use crate::{ErrorCode, Situation, TokioPlatform};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
+/// Runs a transaction on a device's account, and saves the account.
+async fn with_account<T>(
+    dir: &Path,
+    identity: &Identity,
+    change: impl FnOnce(&mut Olm, &mut Records<'_, TokioPlatform>) -> T,
+) -> T {
+    let change = |records: &mut Records<'_, TokioPlatform>| {
+        let mut olm = Olm::load(records, identity)?;
+        let result = change(&mut olm, records);
+        olm.save(records);
+        Ok(result)
+    };
+    Store::new(identity, dir).change(&TokioPlatform::without_tls(), change).await.expect("kept")
+}
+
 /// The keys that a device publishes first.
 async fn publish(dir: &Path, identity: &Identity) -> PublishKeysRequest {
-    let store = Store::new(identity, dir);
-    let mut records = store.open(&TokioPlatform::without_tls()).await.expect("opened");
-    let mut olm = Olm::load(&records, identity).expect("a new account");
-    let request = olm.unpublished(identity, CLUSTER, &PublishKeysResponse::default()).expect("keys");
-    olm.save(&mut records);
-    records.commit().expect("kept");
-    request
+    let pool = PublishKeysResponse::default();
+    with_account(dir, identity, |olm, _| olm.unpublished(identity, CLUSTER, &pool)).await.expect("keys")
 }
 
 fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
@@ -43,25 +53,14 @@ fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
 }
 
 async fn seal(dir: &Path, from: &Identity, to: &Identity, key: Option<&[u8]>, letter: &DeviceLetter) -> Mail {
-    let store = Store::new(from, dir);
-    let mut records = store.open(&TokioPlatform::without_tls()).await.expect("opened");
-    let olm = Olm::load(&records, from).expect("the account");
     let curve = to.curve25519_key();
-    let sealed = olm.seal(&mut records, (to.device_id(), &curve), key, letter).expect("sealed");
-    let (kind, ciphertext) = sealed.expect("there is a session, or a key for one");
-    olm.save(&mut records);
-    records.commit().expect("kept");
+    let sealed = with_account(dir, from, |olm, records| olm.seal(records, (to.device_id(), &curve), key, letter)).await;
+    let (kind, ciphertext) = sealed.expect("sealed").expect("there is a session, or a key for one");
     Mail { sequence: 1, from: Some(from.device_name()), kind, ciphertext, time_ms: 1 }
 }
 
 async fn open(dir: &Path, identity: &Identity, mail: &Mail) -> Option<DeviceLetter> {
-    let store = Store::new(identity, dir);
-    let mut records = store.open(&TokioPlatform::without_tls()).await.expect("opened");
-    let mut olm = Olm::load(&records, identity).expect("the account");
-    let letter = olm.open(&mut records, identity, CLUSTER, mail).expect("judged");
-    olm.save(&mut records);
-    records.commit().expect("kept");
-    letter
+    with_account(dir, identity, |olm, records| olm.open(records, identity, CLUSTER, mail)).await.expect("judged")
 }
 
 #[tokio::test]
@@ -115,11 +114,9 @@ async fn p7_a_letter_to_a_fallback_key_opens_once() {
 async fn p7_a_one_time_key_of_low_order_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let [alice, bob] = ["alice", "bob"].map(identity);
-    let store = Store::new(&alice, dir.path());
-    let mut records = store.open(&TokioPlatform::without_tls()).await.expect("opened");
-    let olm = Olm::load(&records, &alice).expect("a new account");
-    let (to, letter) = (bob.device_id(), letter(&alice, &bob, "one"));
-    let sealed = olm.seal(&mut records, (to, &bob.curve25519_key()), Some(&[0; 32]), &letter);
+    let to = (bob.device_id(), &bob.curve25519_key()[..]);
+    let letter = letter(&alice, &bob, "one");
+    let sealed = with_account(dir.path(), &alice, |olm, records| olm.seal(records, to, Some(&[0; 32]), &letter)).await;
     assert!(sealed.is_err(), "a node would know the resulting secret");
 }
 
@@ -130,15 +127,36 @@ async fn records_open_for_their_device_and_under_their_name_only() {
     let platform = TokioPlatform::without_tls();
     let store = Store::new(&alice, dir.path());
     assert!(!store.exists());
-    let mut records = store.open(&platform).await.expect("opened");
-    records.put("a", &"the secret of alice");
-    assert_eq!(records.get::<String>("a").expect("read").as_deref(), Some("the secret of alice"), "before it is kept");
-    records.commit().expect("kept");
-    drop(records);
+    let put = |records: &mut Records<'_, TokioPlatform>| {
+        records.put("a", &"the secret of alice");
+        records.get::<String>("a")
+    };
+    let uncommitted = store.change(&platform, put).await.expect("kept");
+    assert_eq!(uncommitted.as_deref(), Some("the secret of alice"));
     let [his, hers] = [&bob, &alice].map(|identity| dir.path().join(format!("{}.keys", identity.device_id())));
     let bytes = std::fs::read(&hers).expect("the file");
     assert!(!bytes.windows(6).any(|window| window == b"secret"), "it is sealed");
     std::fs::copy(&hers, &his).expect("copied");
-    let records = Store::new(&bob, dir.path()).open(&platform).await.map(|records| records.get::<String>("a"));
+    let records = Store::new(&bob, dir.path()).read(&platform, |records| Ok(records.get::<String>("a"))).await;
     assert!(records.expect("it is a file of records").is_err(), "another device's");
+}
+
+#[tokio::test]
+async fn a_store_that_is_locked_or_newer_is_not_called_damaged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let alice = identity("alice");
+    let platform = TokioPlatform::without_tls();
+    let store = Store::new(&alice, dir.path());
+    let put = |records: &mut Records<'_, TokioPlatform>| {
+        records.put("a", &"text");
+        Ok(())
+    };
+    store.change(&platform, put).await.expect("kept");
+
+    let newer = store.read(&platform, |records| records.get::<u64>("a")).await.expect_err("another format");
+    assert_eq!((newer.code, newer.situation), (ErrorCode::VersionSkew, Situation::KeyStore), "{newer}");
+
+    let _paused = redb::Database::create(dir.path().join(format!("{}.keys", alice.device_id()))).expect("opened");
+    let locked = store.read(&platform, |records| records.get::<String>("a")).await.expect_err("locked");
+    assert_eq!((locked.code, locked.situation), (ErrorCode::Overloaded, Situation::KeyStore), "{locked}");
 }

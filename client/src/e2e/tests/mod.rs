@@ -471,3 +471,17 @@ fn p7_history_is_shared_only_while_the_policy_says_so() {
     set(&mut scene, false);
     assert!(!later.is_shared(&scene.roster()), "keys are given only while the policy allows it");
 }
+
+#[test]
+fn p7_a_session_ends_when_a_device_leaves_whose_letter_was_never_confirmed() {
+    let mut scene = Scene::new();
+    let epoch = scene.events.roster().expect("signed as it must be").epoch();
+    let live = ["laptop".to_owned()].into();
+    scene.sealing.given.due.insert("laptop".into(), 3);
+    assert!(scene.sealing.holds(epoch, &live));
+
+    assert!(!scene.sealing.holds(epoch, &[].into()), "the letter may have arrived");
+
+    scene.sealing.given.confirm("laptop".into(), 7);
+    assert_eq!(scene.sealing.given.first_index("laptop"), Some(3), "it was a reader from then on");
+}

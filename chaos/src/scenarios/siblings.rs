@@ -1,0 +1,172 @@
+//! Several programs of one device, which share its key store: they begin together, outlast an outage, and leave no
+//! request for a key unanswered.
+
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::future::{select, try_join_all};
+use openraft_rt::AsyncRuntime;
+use unibus_client::e2e::Sealer;
+use unibus_client::{ClientEvent, Error, Message, Platform};
+
+use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
+use crate::invariants::Violation;
+use crate::plan::Plan;
+use crate::run::{Report, Run, scripted};
+use crate::sim::grpc::SimPlatform;
+use crate::sim::random::Random;
+use crate::sim::runtime::SimRuntime;
+
+const INVARIANT: &str = "P7 the programs of a device neither block each other nor lose keys";
+const PROGRAMS: usize = 6;
+/// Twice as long as a program waits for the key store.
+const OUTAGE: Duration = Duration::from_secs(20);
+/// A publisher's next message after this pause begins with a look at the room's members.
+const STALE: Duration = Duration::from_secs(2);
+
+/// Runs several programs of Bob's device, and checks what Carol reads.
+pub fn sibling_programs(seed: u64, trace: Option<&Path>) -> Report {
+    let plan = Plan { nodes: 3, rooms: 1, faults: Vec::new(), ..Plan::of_seed(seed) };
+    scripted(&plan, trace, script)
+}
+
+async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
+    let rooms = run.set_up(plan).await?;
+    let dir = tempfile::tempdir().map_err(|error| broken(format!("a directory: {error}")))?;
+    let scene = Scene::set(run, plan, dir.path(), INVARIANT).await.map_err(failed)?;
+    let random = Random::stream(plan.seed, "siblings", 0);
+    let mut siblings = Siblings { scene, random, said: Vec::new() };
+
+    siblings.begin_together().await?;
+    siblings.outlast_an_outage().await?;
+    siblings.a_reader_answers().await?;
+    siblings.a_request_outlives_its_reader().await?;
+
+    run.publish(rooms[0], "after").await;
+    run.converge().await?;
+    run.scan(&rooms).await
+}
+
+fn broken(what: String) -> Violation {
+    Violation { invariant: INVARIANT, what }
+}
+
+fn failed(error: Error) -> Violation {
+    broken(error.to_string())
+}
+
+struct Siblings<'a> {
+    scene: Scene<'a>,
+    random: Random,
+    /// The texts that Bob has published.
+    said: Vec<String>,
+}
+
+impl Siblings<'_> {
+    /// All programs find an empty store, and none may mistake the keys of another for a restored copy.
+    async fn begin_together(&mut self) -> Result<(), Violation> {
+        let carol = self.program(CAROL, "carol").await?;
+        let mut events = self.scene.people[BOB].events();
+        let delays: Vec<Duration> = (0..PROGRAMS).map(|_| Duration::from_millis(self.random.below(30))).collect();
+
+        let run_program = async |(number, delay): (usize, Duration)| {
+            SimRuntime::sleep(delay).await;
+            let bob = self.program(BOB, "bob").await?;
+            let texts = ["first", "second"].map(|text| format!("bob {number}: {text}"));
+            for text in &texts {
+                self.scene.say(BOB, &bob, text).await.map_err(failed)?;
+            }
+            Ok::<_, Violation>(texts)
+        };
+        let said = try_join_all(delays.into_iter().enumerate().map(run_program)).await?;
+        self.said.extend(said.into_iter().flatten());
+
+        if std::iter::from_fn(|| events.try_recv().ok()).any(|event| matches!(event, ClientEvent::KeysSetBack)) {
+            return Err(broken("a program has discarded the keys of an intact store".into()));
+        }
+        self.expect_all("siblings-began", &carol).await
+    }
+
+    async fn outlast_an_outage(&mut self) -> Result<(), Violation> {
+        let Scene { run, subject, people, .. } = &self.scene;
+        let mut programs = Vec::new();
+        for number in 0..2 {
+            let bob = self.program(BOB, "bob").await?;
+            let room = bob.resolve(subject).await.map_err(failed)?.expect("it is encrypted");
+            let publisher = people[BOB].publisher(subject).open().await.map_err(failed)?;
+            let [before, during] = ["before", "during"].map(|time| format!("bob {number}: {time} the outage"));
+            bob.publish(&publisher, room, &[Message::new(before.clone())]).await.map_err(failed)?;
+            self.said.extend([before, during.clone()]);
+            programs.push((bob, publisher, room, [Message::new(during)]));
+        }
+        SimRuntime::sleep(STALE).await;
+
+        let nodes = run.cluster.ids();
+        nodes.iter().for_each(|node| run.cluster.kill(*node, true));
+        let restart = async {
+            SimRuntime::sleep(OUTAGE).await;
+            nodes.iter().for_each(|node| run.cluster.start(*node));
+        };
+        let publish = programs.iter().map(|(bob, publisher, room, messages)| bob.publish(publisher, *room, messages));
+        futures::join!(try_join_all(publish), restart).0.map_err(failed)?;
+
+        self.expect_all("siblings-outlasted", &self.program(CAROL, "carol").await?).await
+    }
+
+    /// A program that only reads takes Carol's request from the mailbox, and Bob never publishes again.
+    async fn a_reader_answers(&self) -> Result<(), Violation> {
+        let carol = self.ask_with_an_empty_store("carol-2").await?;
+
+        self.read(BOB, &self.program(BOB, "bob").await?).await?;
+
+        self.expect_all("reader-answered", &carol).await
+    }
+
+    /// The reader that takes Carol's request ends at any moment.
+    async fn a_request_outlives_its_reader(&mut self) -> Result<(), Violation> {
+        let carol = self.ask_with_an_empty_store("carol-3").await?;
+        let reader = self.program(BOB, "bob").await?;
+        // A reader makes about twenty calls until it has answered.
+        let platform = self.scene.run.platform(636);
+        let begun = platform.now();
+        self.scene.people[BOB].who_am_i().await.map_err(failed)?;
+        let lifetime = (platform.now() - begun) * self.random.below(80) as u32 / 4;
+
+        select(pin!(self.read(BOB, &reader)), pin!(SimRuntime::sleep(lifetime))).await;
+        let text = "bob: at last";
+        self.scene.say(BOB, &self.program(BOB, "bob").await?, text).await.map_err(failed)?;
+        self.said.push(text.into());
+
+        self.expect_all("request-kept", &carol).await
+    }
+
+    /// Starts a program of Carol that has lost all keys, and so asks Bob for them.
+    async fn ask_with_an_empty_store(&self, keys: &str) -> Result<Sealer<SimPlatform>, Violation> {
+        let carol = self.program(CAROL, keys).await?;
+        self.read(CAROL, &carol).await?;
+        // A message whose key Bob's next reader has to fetch from the mailbox.
+        let alice = self.program(ALICE, &format!("alice-for-{keys}")).await?;
+        self.scene.say(ALICE, &alice, "alice").await.map_err(failed)?;
+        Ok(carol)
+    }
+
+    /// Checks that Carol reads everything that Bob has published.
+    async fn expect_all(&self, what: &'static str, carol: &Sealer<SimPlatform>) -> Result<(), Violation> {
+        SimRuntime::sleep(A_WHILE).await;
+        let mut found = self.read(CAROL, carol).await?;
+        found.retain(|read| read.as_ref().is_ok_and(|text| text.starts_with("bob")));
+        found.sort();
+        let mut expected: Vec<Read> = self.said.iter().cloned().map(Ok).collect();
+        expected.sort();
+        self.scene.expect(what, &found, &expected)
+    }
+
+    async fn program(&self, person: usize, keys: &str) -> Result<Sealer<SimPlatform>, Violation> {
+        self.scene.program(person, &self.scene.dir.join(keys)).await.map_err(failed)
+    }
+
+    async fn read(&self, person: usize, sealer: &Sealer<SimPlatform>) -> Result<Vec<Read>, Violation> {
+        self.scene.read(person, sealer).await.map_err(failed)
+    }
+}
