@@ -60,7 +60,12 @@ pub fn failure(error: &Error) -> Option<Failure> {
             path.display()
         ),
     };
-    Some(Failure::local(error.message.clone()).remedy(remedy))
+    // A lock passes, so scripts may retry.
+    let failure = match error.code {
+        ErrorCode::Overloaded => Failure::of_code(error.code, error.message.clone()),
+        _ => Failure::local(error.message.clone()),
+    };
+    Some(failure.remedy(remedy))
 }
 
 fn owner(path: &Path) -> String {
@@ -161,7 +166,9 @@ mod tests {
         for (code, advice) in [(ErrorCode::Overloaded, "fuser -v '/keys/d1.keys'"), (ErrorCode::VersionSkew, "newest")]
         {
             let error = Error::new(code, "keys of this device in /keys/d1.keys: why");
-            let remedy = failure(&Error { situation: Situation::KeyStore, ..error }).unwrap().remedy.unwrap();
+            let failure = failure(&Error { situation: Situation::KeyStore, ..error }).unwrap();
+            assert_eq!(failure.retry == "safe", code == ErrorCode::Overloaded);
+            let remedy = failure.remedy.unwrap();
             assert!(remedy.contains(advice) && !remedy.contains("move"), "{remedy}");
         }
     }

@@ -319,8 +319,11 @@ impl Work<'_> {
     async fn defer(&mut self, message: &Received, refusal: Refusal) -> Result<()> {
         let sequence = message.sequence;
         if self.desk.tally.unopened.insert((self.desk.subject.clone(), sequence)) {
-            self.sink.write_unreadable(message, refusal)?;
-            self.sink.flush()?;
+            // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
+            if self.args.command.is_empty() || self.out.json {
+                self.sink.write_unreadable(message, refusal)?;
+                self.sink.flush()?;
+            }
             let subject = &self.desk.subject;
             self.out.hint(format!(
                 "the message with sequence {sequence} cannot be decrypted yet [{}], so it stays unacknowledged; for \

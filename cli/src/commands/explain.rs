@@ -107,8 +107,8 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
         Refusal::KeyPending => {
             "This device has no key for the message. It was probably published before you were a member, or before \
              this device first used an encrypted room. If it was published later, the sender has now been asked for \
-             the key and will send it when they next publish. If another of your devices has made a key backup, run: \
-             unibusctl key backup restore"
+             the key and will send it when they next publish, unless their device has lost its key store too. If \
+             another of your devices has made a key backup, run: unibusctl key backup restore"
         }
         Refusal::Withheld => {
             "The message was sent before this device joined the room, or its sender has since lost the key. If \

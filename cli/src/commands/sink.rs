@@ -34,6 +34,7 @@ enum Style {
 /// Writes items to standard output.
 pub struct Sink {
     writer: BufWriter<File>,
+    out: Output,
     style: Style,
     messages: u64,
     bytes: u64,
@@ -42,7 +43,7 @@ pub struct Sink {
     files: PassedOver,
 }
 
-/// Messages that are missing in an output of bodies alone.
+/// Messages whose content is missing in the output.
 #[derive(Default)]
 struct PassedOver {
     count: u64,
@@ -69,7 +70,7 @@ impl Sink {
         };
         let writer = BufWriter::with_capacity(WRITE_BYTES, stdout);
         let (unopened, files) = (PassedOver::default(), PassedOver::default());
-        Ok(Self { writer, style, messages: 0, bytes: 0, last: None, unopened, files })
+        Ok(Self { writer, out, style, messages: 0, bytes: 0, last: None, unopened, files })
     }
 
     /// Returns whether only bodies are written.
@@ -109,11 +110,9 @@ impl Sink {
     pub fn write_unreadable(&mut self, message: &Received, refusal: Refusal) -> io::Result<()> {
         self.messages += 1;
         self.last = place(message).or(self.last);
+        self.unopened.note(message);
         match self.style {
-            Style::Raw => {
-                self.unopened.note(message);
-                Ok(())
-            }
+            Style::Raw => Ok(()),
             Style::Json => {
                 let mut value = describe(message);
                 value["body"] = Value::Null;
@@ -153,9 +152,22 @@ impl Sink {
         }
     }
 
+    /// Warns of the first message that an output of bodies skips: a live subscription may never get to its summary.
+    pub fn warn_of_gap(&self, message: &Received, refusal: Refusal) {
+        if self.is_raw() && self.unopened.count == 0 {
+            self.out.hint(format!(
+                "warning: the message with sequence {} in room {} cannot be decrypted [{}] and is left out of the \
+                 output; further such messages are left out too, and counted when the command ends",
+                place_words(message),
+                message.subject,
+                refusal.as_str()
+            ));
+        }
+    }
+
     /// The failure if messages were skipped because they cannot be opened.
     pub fn unopened(&self) -> Option<Failure> {
-        let (subject, sequence) = self.unopened.first.as_ref()?;
+        let (subject, sequence) = self.unopened.first.as_ref().filter(|_| self.is_raw())?;
         let unopened = count(self.unopened.count, "message");
         let message =
             format!("skipped {unopened} that cannot be decrypted; the first is sequence {sequence} in room {subject}");
@@ -186,7 +198,11 @@ impl Sink {
     /// The summary of the received messages.
     pub fn summary(&self) -> String {
         let last = self.last.map(|last| format!(", the last is sequence {last}")).unwrap_or_default();
-        format!("received: {}, {}{last}", count(self.messages, "message"), count(self.bytes, "byte"))
+        let unreadable = match self.unopened.count {
+            0 => String::new(),
+            unreadable => format!(" ({unreadable} unreadable)"),
+        };
+        format!("received: {}{unreadable}, {}{last}", count(self.messages, "message"), count(self.bytes, "byte"))
     }
 }
 

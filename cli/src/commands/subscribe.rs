@@ -113,7 +113,8 @@ fn name_range(failure: Failure, args: &SubArgs) -> Failure {
     if failure.code != ErrorCode::OutOfRange.as_str() {
         return failure;
     }
-    failure.remedy(format!("unibusctl sub '{}' --from earliest", args.filter))
+    failure
+        .remedy(format!("unibusctl sub '{}' --from earliest   or, for new messages only, --from latest", args.filter))
 }
 
 /// Copies items from a subscription to standard output.
@@ -147,7 +148,10 @@ impl Pump {
                 continue;
             }
             match (item, refusal) {
-                (Item::Message(message), Some(refusal)) => self.sink.write_unreadable(&message, refusal)?,
+                (Item::Message(message), Some(refusal)) => {
+                    self.sink.warn_of_gap(&message, refusal);
+                    self.sink.write_unreadable(&message, refusal)?;
+                }
                 (Item::Roster(change), Some(refusal)) => self.sink.write_doubted(&change, refusal)?,
                 (item, _) => self.sink.write(&item)?,
             }

@@ -37,6 +37,15 @@ fn bodies_that_are_left_out_are_said() {
     assert_eq!((said.code, &*said.out), (Some(3), ""), "{}", said.err);
     assert!(said.err.contains("skipped 1 message that cannot be decrypted"), "{}", said.err);
     assert!(said.err.contains("unibusctl explain team.secrets "), "{}", said.err);
+    assert!(said.err.contains("[KEY_PENDING] and is left out of the output"), "{}", said.err);
+
+    let said = node.shell("u --profile d2 sub team.secrets --from earliest --until-end");
+    assert_eq!(said.code, Some(0), "{}", said.err);
+    assert!(said.err.contains("received: 1 message (1 unreadable)"), "{}", said.err);
+
+    node.ok("consumer put team.secrets w --from earliest");
+    let said = node.shell("u --profile d2 consume team.secrets w --until-empty -- cat");
+    assert!(said.out.is_empty() && said.err.contains("cannot be decrypted yet"), "{}{}", said.out, said.err);
 }
 
 #[test]
