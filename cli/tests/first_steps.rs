@@ -23,9 +23,6 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
 
     let again = Dev::start_command(Command::new(node()), "demo", demo.stop(), "my cluster");
     assert_eq!(again.said().matches("admin\ta first message").count(), 2, "{}", again.said());
-
-    let resumed = Dev::start_in(again.stop(), "my cluster");
-    assert!(!resumed.said().contains("room create"), "the room exists: {}", resumed.said());
 }
 
 #[test]

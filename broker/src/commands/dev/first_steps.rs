@@ -27,15 +27,11 @@ impl Unibusctl {
         })
     }
 
-    /// Returns whether an earlier run has created the room of the first commands.
-    pub async fn has_room(&self, admin: &Admin) -> bool {
-        let mut look = self.command(admin, &["room", "info", ROOM]);
-        look.stdout(Stdio::null()).stderr(Stdio::null()).status().await.is_ok_and(|status| status.success())
-    }
-
     /// Publishes a message to an encrypted room and reads it, showing each command with its output.
     pub async fn say_hello(&self, admin: &Admin) -> Result<(), String> {
-        if !self.has_room(admin).await {
+        let mut look = self.command(admin, &["room", "info", ROOM]);
+        let has_room = look.stdout(Stdio::null()).stderr(Stdio::null()).status().await.is_ok_and(|it| it.success());
+        if !has_room {
             self.show(admin, &["room", "create", ROOM]).await?;
         }
         self.show(admin, &["pub", ROOM, "a first message"]).await?;

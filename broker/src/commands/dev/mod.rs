@@ -50,8 +50,7 @@ async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> 
     if args.fresh {
         wipe(&dir)?;
     }
-    let is_resumed = dir.exists();
-    if !is_resumed {
+    if !dir.exists() {
         create(&dir, args.nodes)?;
     }
     let _lock = lock(&dir)?;
@@ -67,14 +66,14 @@ async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> 
     let outcome = tokio::select! {
         biased;
         () = stop.wait() => Ok(()),
-        outcome = serve(&dir, &mut children, demo, is_resumed) => outcome,
+        outcome = serve(&dir, &mut children, demo) => outcome,
     };
     eprintln!("stopping {} nodes", children.len());
     child::stop_all(children).await;
     outcome
 }
 
-async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>, is_resumed: bool) -> Result<(), String> {
+async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> Result<(), String> {
     let begun = Instant::now();
     let outside = wait_until_ready(children).await?;
     let ready = begun.elapsed();
@@ -84,10 +83,7 @@ async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>, is_r
     let has_room = match demo {
         // The nodes keep running, so that the user can look for the cause.
         Some(unibusctl) => unibusctl.say_hello(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok(),
-        None => match Unibusctl::find() {
-            Ok(unibusctl) if is_resumed => unibusctl.has_room(&admin).await,
-            _ => false,
-        },
+        None => false,
     };
     first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
     for (name, why) in &outside {
