@@ -67,7 +67,8 @@ impl Scene<'_> {
         let key = bob.begin_backup().await?;
         SimRuntime::sleep(A_WHILE).await;
         let platform = self.run.platform(635);
-        let (fill, owner) = (|bytes: &mut [u8]| platform.fill_random(bytes), &self.people[BOB]);
+        let fill = |bytes: &mut [u8]| platform.fill_random(bytes);
+        let owner = &self.people[BOB];
         let laptop = owner.identity().add_device(owner.cluster_id(), platform.wall_ms(), fill, |_| ());
         let laptop = laptop.expect("the first device has the user's key");
         owner.add_device(&laptop).await?;

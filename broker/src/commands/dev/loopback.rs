@@ -61,7 +61,8 @@ impl Ports {
                 outcome => return outcome,
             }
         }
-        let (first, last) = (PORTS.start, PORTS.end - 1);
+        let first = PORTS.start;
+        let last = PORTS.end - 1;
         let why = format!("nearly all ports from {first} to {last} are in use; stop the programs that hold them");
         Err(io::Error::new(io::ErrorKind::AddrInUse, why))
     }

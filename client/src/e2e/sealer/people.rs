@@ -59,7 +59,7 @@ impl<P: Platform> Sealer<P> {
 
         self.change(|records| {
             for (user, person) in changed {
-                // What another program has saved meanwhile may be later. The next check compares with it.
+                // A record that another program has changed meanwhile may be newer, so it is not overwritten.
                 if Acquaintance::load(records, user)?.as_ref() == known.get(user) {
                     person.save(records, user);
                 }

@@ -30,8 +30,8 @@ pub(super) struct KeyLetters {
 impl<P: Platform> Sealer<P> {
     /// A letter from this device, without its content.
     pub(super) fn letter(&self, to: Option<&Recipient>) -> DeviceLetter {
-        let (identity, cluster) = (self.client.identity(), self.client.cluster_id());
-        let proof = identity.actor_proof(cluster);
+        let identity = self.client.identity();
+        let proof = identity.actor_proof(self.client.cluster_id());
         DeviceLetter {
             to: to.map(Recipient::name),
             to_key: to.map(|to| to.bundle.ed25519_key.clone()).unwrap_or_default(),
