@@ -11,7 +11,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
-use crate::e2e::{Opener, Refusal, Sealer, Seals};
+use crate::e2e::{KeyStore, Opener, Refusal, Sealer, Seals, Trust};
 use crate::{
     Client, ClientConfig, CreatedRoom, Error, ErrorCode, Item, ProfileNodes, PublisherBuilder, Received, RoomPublisher,
     Start, SubscribeOptions, Subscription, TokioPlatform,
@@ -38,8 +38,8 @@ use crate::{
 #[derive(Clone)]
 pub struct Unibus {
     client: Client,
-    /// Directory with the keys of encrypted rooms; `None` if the user has no data directory.
-    keys: Option<PathBuf>,
+    /// The sealer of which each reader and publisher gets a fork.
+    keys: std::sync::Arc<Sealer<TokioPlatform>>,
 }
 
 fn invalid(step: &str, why: impl Display) -> Error {
@@ -77,13 +77,29 @@ impl Unibus {
 
     /// Uses a client with a configuration of its own. Nothing is sent yet.
     pub fn from_client(client: Client) -> Self {
-        Self { client, keys: data_dir().map(|dir| dir.join("keys")) }
+        let store = data_dir().map_or_else(KeyStore::in_memory, |dir| KeyStore::in_dir(dir.join("keys")));
+        Self { keys: Sealer::with_store(client.clone(), store).into(), client }
     }
 
-    /// Sets the directory for the keys of encrypted rooms, in place of the user's data directory. The keys must
-    /// outlive the program: a device without them cannot read older messages.
+    /// Sets the directory of the key store, in place of the user's data directory. Rooms with letters need it to outlive
+    /// the program: a device without it cannot read their older messages.
     pub fn keys_in(self, dir: impl Into<PathBuf>) -> Self {
-        Self { keys: Some(dir.into()), ..self }
+        Self { keys: self.keys().keeping(KeyStore::in_dir(dir)).into(), ..self }
+    }
+
+    /// Keeps the key store in memory, so that nothing is written to disk. That suffices for rooms with keyrings.
+    pub fn keys_in_memory(self) -> Self {
+        Self { keys: self.keys().keeping(KeyStore::in_memory()).into(), ..self }
+    }
+
+    /// Refuses rooms and users that contradict a trust file.
+    pub fn trusting(self, trust: Trust) -> Self {
+        Self { keys: self.keys().trusting(trust).into(), ..self }
+    }
+
+    /// Returns the administration of this device's keys: backups, sharing with other devices, and trusted users.
+    pub fn keys(&self) -> Sealer<TokioPlatform> {
+        self.keys.fork()
     }
 
     /// Returns the client underneath, which has users, members, grants, consumers and files.
@@ -92,8 +108,7 @@ impl Unibus {
     }
 
     fn sealer(&self) -> Result<Sealer<TokioPlatform>, Error> {
-        let none = || invalid("keys", "neither XDG_DATA_HOME nor HOME is set; set a directory with keys_in");
-        Ok(Sealer::new(self.client.clone(), self.keys.as_deref().ok_or_else(none)?))
+        Ok(self.keys())
     }
 
     /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is

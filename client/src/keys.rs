@@ -82,7 +82,12 @@ impl<P: Platform> Client<P> {
 
     /// The user's backup, and a page of its keys after a session. Nothing is verified.
     pub async fn read_backup(&self, after: &[u8]) -> Result<v1::ReadBackupResponse, Error> {
-        let request = v1::ReadBackupRequest { after: after.to_vec().into() };
+        self.backup_page(after, false).await
+    }
+
+    /// Like [`read_backup`](Self::read_backup), with or without keyrings.
+    pub(crate) async fn backup_page(&self, after: &[u8], with_keyrings: bool) -> Result<v1::ReadBackupResponse, Error> {
+        let request = v1::ReadBackupRequest { after: after.to_vec().into(), with_keyrings };
         self.core.backup_read(&self.core.target(Target::Any), request).await
     }
 }

@@ -44,6 +44,14 @@ impl RoomPublisher {
         self.seals.enqueue(&self.publisher, messages).await
     }
 
+    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
+    /// messages that are handed over one by one travel together. Await the answers before the program ends.
+    ///
+    /// If the future is dropped, some of the first messages may still be sent.
+    pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        self.seals.submit(&self.publisher, messages).await
+    }
+
     /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.
     pub fn likes_many(&self) -> bool {
         self.seals.likes_many()

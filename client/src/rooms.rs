@@ -2,6 +2,7 @@
 //! create them.
 
 use bytes::Bytes;
+use unibus_machine::KEYRINGS_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -74,6 +75,38 @@ pub enum PurgeBefore {
     TimeMs(u64),
 }
 
+/// The settings of a room: its policy, and the choices that stand beside the policy.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct RoomSettings {
+    /// The treatment of messages.
+    pub policy: RoomPolicy,
+    /// Whether the room is [for work](Client::create_work_room). `None`: a new room is not, and an existing one stays as
+    /// it is.
+    pub until_acked: Option<bool>,
+    /// Whether the nodes keep the keys of an encrypted room, wrapped for its members, so that a member's identity
+    /// suffices to read it. Otherwise keys travel only in letters, which gives forward secrecy but needs a lasting key
+    /// store. `None`: a new room uses keyrings once every node supports them, and an existing one stays as it is.
+    pub keyrings: Option<bool>,
+}
+
+impl RoomSettings {
+    /// The default settings with this policy.
+    pub fn new(policy: RoomPolicy) -> Self {
+        Self { policy, until_acked: None, keyrings: None }
+    }
+
+    /// Sets [`until_acked`](Self#structfield.until_acked).
+    pub fn until_acked(self, until_acked: bool) -> Self {
+        Self { until_acked: Some(until_acked), ..self }
+    }
+
+    /// Sets [`keyrings`](Self#structfield.keyrings).
+    pub fn keyrings(self, keyrings: bool) -> Self {
+        Self { keyrings: Some(keyrings), ..self }
+    }
+}
+
 /// The result of creating a room.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CreatedRoom {
@@ -98,23 +131,20 @@ const UNTIL_ACKED_LEVEL: u32 = 6;
 impl<P: Platform> Client<P> {
     /// Creates a room with the caller as its first admin.
     pub async fn create_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
-        self.make_room(subject, policy, None).await
+        self.create_room_with(subject, RoomSettings::new(policy)).await
     }
 
     /// Creates a room for work: each message is deleted once every consumer has acknowledged it, the oldest first. One that
     /// is not done, or was set aside, keeps those after it; without consumers the room keeps everything. Such a room takes no
     /// files.
     pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
-        self.check_until_acked(&format!("create room {subject}")).await?;
-        self.make_room(subject, policy, Some(true)).await
+        self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
     }
 
-    async fn make_room(
-        &self,
-        subject: &Subject,
-        policy: RoomPolicy,
-        until_acked: Option<bool>,
-    ) -> Result<CreatedRoom, Error> {
+    /// Creates a room with these settings. `keyrings` in the answer says whether the room has got keyrings.
+    pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
+        self.check_settings(&format!("create room {subject}"), &settings).await?;
+        let RoomSettings { policy, until_acked, keyrings } = settings;
         let event = RosterEvent {
             room_id: mint(self.core.cluster_ms(), random(&self.core.platform)).to_bytes(),
             op: RosterOp::Create.into(),
@@ -123,6 +153,7 @@ impl<P: Platform> Client<P> {
             role: RoomRole::Admin.into(),
             policy: Some(policy),
             until_acked,
+            keyrings: keyrings.or(policy.encrypt.then_some(true)),
             subject: subject.as_str().into(),
             ..RosterEvent::default()
         };
@@ -280,7 +311,7 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         change: impl Fn(RoomPolicy) -> RoomPolicy,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        self.change_policy(room.into(), change, None).await
+        self.change_settings(room.into(), |settings| RoomSettings::new(change(settings.policy))).await
     }
 
     /// Like [`update_room_policy`](Self::update_room_policy), and makes the room one for work if `until_acked` is true, see
@@ -291,27 +322,56 @@ impl<P: Platform> Client<P> {
         until_acked: bool,
         change: impl Fn(RoomPolicy) -> RoomPolicy,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        if until_acked {
-            self.check_until_acked("change room").await?;
-        }
-        self.change_policy(room.into(), change, Some(until_acked)).await
+        self.update_room_with(room, |settings| RoomSettings::new(change(settings.policy)).until_acked(until_acked))
+            .await
     }
 
-    async fn change_policy(
+    /// Changes a room's settings with `change`, which gets the current policy and may be called several times.
+    pub async fn update_room_with(
+        &self,
+        room: impl Into<RoomKey>,
+        change: impl Fn(RoomSettings) -> RoomSettings,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let room = room.into();
+        let before = self.room(room.clone()).await?;
+        let wanted = change(RoomSettings::new(before.policy.unwrap_or_default()));
+        self.check_settings(&format!("change room {}", before.subject), &wanted).await?;
+        self.change_settings(room, change).await
+    }
+
+    async fn change_settings(
         &self,
         room: RoomKey,
-        change: impl Fn(RoomPolicy) -> RoomPolicy,
-        until_acked: Option<bool>,
+        change: impl Fn(RoomSettings) -> RoomSettings,
     ) -> Result<v1::AppendRosterResponse, Error> {
         let change = |room: &v1::Room| {
-            let policy = Some(change(room.policy.unwrap_or_default()));
-            RosterEvent { op: RosterOp::Policy.into(), policy, until_acked, ..RosterEvent::default() }
+            let RoomSettings { policy, until_acked, keyrings } =
+                change(RoomSettings::new(room.policy.unwrap_or_default()));
+            RosterEvent {
+                op: RosterOp::Policy.into(),
+                policy: Some(policy),
+                until_acked,
+                keyrings,
+                ..RosterEvent::default()
+            }
         };
         self.append(room, change).await
     }
 
-    async fn check_until_acked(&self, step: &str) -> Result<(), Error> {
-        self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await
+    /// Refuses settings that contradict each other, or that an older node would ignore.
+    async fn check_settings(&self, step: &str, settings: &RoomSettings) -> Result<(), Error> {
+        if settings.until_acked == Some(true) {
+            self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await?;
+        }
+        if settings.keyrings == Some(true) {
+            if !settings.policy.encrypt {
+                let message =
+                    format!("{step}: a plaintext room has no keys; encrypt the room, or do not ask for keyrings");
+                return Err(Error::new(ErrorCode::Invalid, message));
+            }
+            self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
+        }
+        Ok(())
     }
 
     /// Signs a change of the room on top of its roster's head, and again if another change came first.

@@ -34,6 +34,11 @@ pub fn in_same_trace<F: Future>(calls: F) -> impl Future<Output = F::Output> {
     TRACEPARENT.scope(current(), calls)
 }
 
+/// Makes the calls of a future part of a trace that [`current`] has returned in another task.
+pub(crate) fn within<F: Future>(traceparent: Option<Arc<str>>, calls: F) -> impl Future<Output = F::Output> {
+    TRACEPARENT.scope(traceparent, calls)
+}
+
 fn is_well_formed(traceparent: &str) -> bool {
     let fits = |(at, byte): (usize, u8)| if DASHES.contains(&at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
     traceparent.len() == TRACEPARENT_BYTES && traceparent.bytes().enumerate().all(fits)

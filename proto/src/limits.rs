@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Bytes of a message body.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
+/// Bytes that encryption may add to a message body. They do not count towards the limit of the body.
+pub const SEAL_BYTES_MAX: usize = 4 << 10;
 /// Bytes of a message's headers, names and values together.
 pub const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Headers of a message.
@@ -62,6 +64,18 @@ pub const EPOCH_BUMPS_MAX: usize = 256;
 pub const DEVICES_PER_REQUEST_MAX: usize = 250;
 /// Maximum size of a letter from one device to another.
 pub const MAIL_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of new keyrings that a user's devices may store in one room in a day. A writing device needs a new
+/// keyring after each change of the room's members or their devices.
+pub const KEYRINGS_PER_DAY_MAX: u32 = 10_000;
+/// Maximum number of wraps (a keyring's secret, encrypted for one device) in one request.
+pub const WRAPS_PER_REQUEST_MAX: usize = 1_000;
+/// Maximum size of a wrap.
+pub const WRAP_BYTES_MAX: usize = 512;
+/// Maximum size of a signed keyring, and of a ticket (a session key, encrypted under a keyring).
+pub const KEYRING_BYTES_MAX: usize = 1 << 10;
+/// Time for which a device still gets letters in rooms with keyrings after it has switched to a client that reads
+/// keyrings.
+pub const LETTERS_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Consumers that a user has in a room.
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Entries of a consumer that are delivered and not acknowledged.
@@ -160,16 +174,16 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 pub const PROPOSE_PATIENCE: Duration = Duration::from_secs(2);
 
 const _: () = {
-    assert!(BODY_BYTES_MAX + HEADERS_BYTES_MAX < BATCH_BYTES_MAX);
+    assert!(BODY_BYTES_MAX + SEAL_BYTES_MAX + HEADERS_BYTES_MAX < BATCH_BYTES_MAX);
     assert!(REQUEST_BYTES_TARGET <= ENTRY_BYTES_TARGET && ENTRY_BYTES_TARGET <= BATCH_BYTES_MAX);
     assert!(BATCH_MESSAGES_MAX <= ENTRY_MESSAGES_MAX);
     assert!(BATCH_BYTES_MAX < DECODE_BYTES_MAX);
     assert!(DECODE_BYTES_MAX + ENTRY_BYTES_TARGET < PEER_FRAME_BYTES_MAX);
-    assert!(SUBSCRIBER_QUEUE_BYTES_MAX >= 2 * (BODY_BYTES_MAX + HEADERS_BYTES_MAX));
-    assert!(EPHEMERAL_QUEUE_BYTES_MAX >= 2 * (BODY_BYTES_MAX + HEADERS_BYTES_MAX));
+    assert!(SUBSCRIBER_QUEUE_BYTES_MAX >= 2 * (BODY_BYTES_MAX + SEAL_BYTES_MAX + HEADERS_BYTES_MAX));
+    assert!(EPHEMERAL_QUEUE_BYTES_MAX >= 2 * (BODY_BYTES_MAX + SEAL_BYTES_MAX + HEADERS_BYTES_MAX));
     assert!(BATCH_MESSAGES_MAX as u64 <= PRODUCER_WINDOW);
     assert!(PAGE_DEFAULT <= PAGE_MAX);
-    assert!(PAGE_BYTES_MAX + BODY_BYTES_MAX + HEADERS_BYTES_MAX < 4 << 20);
+    assert!(PAGE_BYTES_MAX + BODY_BYTES_MAX + SEAL_BYTES_MAX + HEADERS_BYTES_MAX < 4 << 20);
     assert!(LONG_STREAMS_PER_CONNECTION_MAX < STREAMS_PER_CONNECTION_MAX as usize);
     assert!(DEVICE_BUNDLE_BYTES_MAX < ROSTER_ENTRY_BYTES_MAX);
     assert!(32 * DEVICES_MAX + 20 * ENDED_DEVICES_MAX < DEVICE_LIST_BYTES_MAX);

@@ -7,9 +7,9 @@ use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use crate::id::ClusterId;
+use crate::id::{ClusterId, DeviceId};
 use crate::v1::{
-    DeviceBundle, DeviceList, KeyBackup, KeyChange, OneTimeKey, RosterEvent, SessionCert, Signature, Signed,
+    DeviceBundle, DeviceList, KeyBackup, KeyChange, Keyring, OneTimeKey, RosterEvent, SessionCert, Signature, Signed,
     TokenClaims,
 };
 
@@ -36,6 +36,9 @@ impl Document for KeyBackup {
 }
 impl Document for KeyChange {
     const TYPE: &'static str = "key-change";
+}
+impl Document for Keyring {
+    const TYPE: &'static str = "keyring";
 }
 impl Document for SessionCert {
     const TYPE: &'static str = "session-cert";
@@ -69,6 +72,11 @@ pub enum SignatureError {
 /// SHA-256.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
+}
+
+/// The device id under which keyrings are wrapped for a user key, while its user has no devices.
+pub fn stand_in_device(user_key: &[u8]) -> DeviceId {
+    DeviceId(*sha256(user_key).first_chunk().expect("a hash is longer"))
 }
 
 fn message<D: Document>(cluster: ClusterId, payload: &[u8]) -> Vec<u8> {

@@ -17,6 +17,7 @@ const API: &[&str] = &[
     "unibus/v1/request.proto",
     "unibus/v1/consumer.proto",
     "unibus/v1/keys.proto",
+    "unibus/v1/keyring.proto",
     "unibus/v1/cluster.proto",
     "unibus/v1/backup.proto",
     "unibus/v1/enrollment.proto",

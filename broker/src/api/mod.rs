@@ -14,6 +14,7 @@ mod devices;
 mod enrollment;
 mod gate;
 mod grants;
+mod keyrings;
 mod keys;
 pub mod local;
 mod messages;
@@ -39,6 +40,7 @@ use unibus_proto::v1::device_service_server::DeviceServiceServer;
 use unibus_proto::v1::enrollment_service_server::EnrollmentServiceServer;
 use unibus_proto::v1::grant_service_server::GrantServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
+use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
@@ -70,6 +72,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(GrantServiceServer))
         .add_service(limited!(DeviceServiceServer))
         .add_service(limited!(KeyServiceServer))
+        .add_service(limited!(KeyringServiceServer))
         .add_service(limited!(RoomServiceServer))
         .add_service(limited!(MessageServiceServer))
         .add_service(limited!(ConsumerServiceServer))

@@ -99,6 +99,9 @@ impl<E: Env> Service<E> {
                 continue;
             }
             self.raise_level().await;
+            if let Err(failure) = self.raise_shards().await {
+                tracing::debug!(%failure, "a shard has not recorded the cluster's feature level yet");
+            }
             self.finish_fences(&mut told).await;
             self.finish_revocations(&mut revoked).await;
             self.finish_removals(&mut removed).await;

@@ -17,6 +17,7 @@ use unibus_proto::v1::{BackedUpKey, KeyBackup, RoomKey};
 use zeroize::Zeroizing;
 
 use super::inbound::InboundSession;
+use super::keyring::{Keyring, Secret};
 use crate::platform::{Platform, random};
 
 const CONTEXT: &[u8] = b"unibus/backup/v1";
@@ -138,22 +139,42 @@ impl RecoveryKey {
 
     /// Seals a session for the backup.
     pub(super) fn seal(&self, of: BackupSlot<'_>, session: &InboundSession, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
-        let (session_id, first_index) = (Bytes::copy_from_slice(of.session_id), session.first_index());
-        let plain = Zeroizing::new(session.export().encode_to_vec());
+        self.seal_key(of, session.first_index(), &session.export(), nonce)
+    }
+
+    /// Seals the secret of a keyring for the backup.
+    pub(super) fn seal_keyring(&self, of: BackupSlot<'_>, keyring: &Keyring, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
+        let room_id = keyring.terms().room_id.clone();
+        let key = RoomKey { room_id, key: Bytes::from_owner(keyring.secret.clone()), ..RoomKey::default() };
+        BackedUpKey { is_keyring: true, ..self.seal_key(of, 0, &key, nonce) }
+    }
+
+    fn seal_key(&self, of: BackupSlot<'_>, first_index: u32, key: &RoomKey, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
+        let plain = Zeroizing::new(key.encode_to_vec());
         let payload = Payload { msg: &plain, aad: &of.covered(first_index) };
         let sealed = self.cipher(of.session_id).encrypt(&XNonce::from(nonce), payload).expect("a key is short");
-        BackedUpKey { session_id, first_index, sealed: [&nonce[..], &sealed].concat().into() }
+        let session_id = Bytes::copy_from_slice(of.session_id);
+        BackedUpKey { session_id, first_index, sealed: [&nonce[..], &sealed].concat().into(), is_keyring: false }
     }
 
     /// Opens a session of the backup; `None` if none of the user's devices sealed it for this place.
     pub(super) fn open(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<InboundSession> {
+        let (session_id, opening) = InboundSession::import(&self.open_key(user, version, key)?)?;
+        (session_id[..] == key.session_id[..]).then_some(opening)
+    }
+
+    /// Like [`open`](Self::open), for the secret of a keyring.
+    pub(super) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<Secret> {
+        self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
+    }
+
+    fn open_key(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<RoomKey> {
         let of = BackupSlot { user, version, session_id: &key.session_id };
         let (nonce, msg) = key.sealed.split_at_checked(NONCE_BYTES)?;
         let payload = Payload { msg, aad: &of.covered(key.first_index) };
         let plain =
             self.cipher(of.session_id).decrypt(&XNonce::try_from(nonce).ok()?, payload).map(Zeroizing::new).ok()?;
-        let (session_id, opening) = InboundSession::import(&RoomKey::decode(&plain[..]).ok()?)?;
-        (session_id[..] == key.session_id[..]).then_some(opening)
+        RoomKey::decode(&plain[..]).ok()
     }
 }
 

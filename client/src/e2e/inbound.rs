@@ -45,6 +45,9 @@ pub(super) struct InboundSession {
     is_passed_on: bool,
     /// Each index that was opened, with the place and the short hash of its message.
     seen: BTreeMap<u32, (u64, [u8; 16])>,
+    /// The place from which on `seen` is complete: an earlier copy of the session may have been dropped from memory.
+    #[serde(skip)]
+    pub seen_from: u64,
     /// Messages that were opened ahead of their turn, by short hash.
     #[serde(skip)]
     ahead: BTreeMap<[u8; 16], DecryptedMessage>,
@@ -121,6 +124,7 @@ impl InboundSession {
             roster: cert.roster_hash[..].try_into().ok()?,
             is_passed_on: false,
             seen: BTreeMap::new(),
+            seen_from: 0,
             ahead: BTreeMap::new(),
         };
         is_its_own.then(|| (cert.session_id.to_vec(), opening))
@@ -188,6 +192,7 @@ impl InboundSession {
             roster: key.roster_hash[..].try_into().ok()?,
             is_passed_on: false,
             seen: BTreeMap::new(),
+            seen_from: 0,
             ahead: BTreeMap::new(),
         };
         Some((session_id, opening))
@@ -196,6 +201,11 @@ impl InboundSession {
     /// The index of the first message that it opens.
     pub fn first_index(&self) -> u32 {
         self.session.first_known_index()
+    }
+
+    /// Number of messages that it remembers in order to detect replays.
+    pub fn seen_count(&self) -> usize {
+        self.seen.len()
     }
 
     /// Returns whether the session reaches back to a message.
@@ -289,7 +299,7 @@ impl InboundSession {
     /// Returns whether its sender saw an earlier message at another place than this reader did.
     fn contradicts(&self, content: &SealedContent, shown: &Shown<'_>) -> bool {
         let (index, sequence) = (content.stored_index, content.stored_sequence);
-        let was_read = sequence >= shown.read_from && index >= self.first_index();
+        let was_read = sequence >= shown.read_from.max(self.seen_from) && index >= self.first_index();
         let is_there = || self.seen.get(&index).is_some_and(|(at, _)| *at == sequence);
         sequence > 0 && (sequence >= shown.sequence || (was_read && !is_there()))
     }

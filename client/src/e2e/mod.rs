@@ -1,19 +1,21 @@
 //! Encrypted rooms: devices seal the messages, nodes order and store them without being able to read them.
 //!
-//! A device seals the messages of a room with a Megolm session and sends the session's key to each device of each
-//! member in an Olm letter. The room's roster names the members and is checked here event by event; each member signs
-//! a list of their devices. No node takes part in any of it.
+//! A device seals the messages of a room with a Megolm session. In a room with keyrings, the session's key travels in
+//! a ticket under the device's keyring, which nodes keep, wrapped with Olm for each device of each member. In other rooms
+//! the key goes to each of those devices in an Olm letter. The room's roster names the members and is checked here event
+//! by event; each member signs a list of their devices. No node takes part in any of it.
 //!
-//! Programs use [`Sealer`], or [`Seals`] and [`Opener`] over it, which take plaintext rooms as well. `olm.rs` has the
-//! device's account and its letters, `outbound.rs` and `inbound.rs` the sessions of rooms, `roster.rs` the members at
-//! each place of the timeline, `trust.rs` the known keys of users, `backup.rs` the copy that the user's devices
-//! share, `sealer/history.rs` the keys that new members are given. `store.rs` keeps all of it sealed, so that a
-//! restarted program, or another one of the same device, continues from the last committed state. The protocol is in
-//! `docs/internals/encryption.md`.
+//! Programs use [`Unibus`](crate::Unibus), which stands on [`Sealer`], [`Seals`] and [`Opener`]. `keyring.rs` has
+//! keyrings, wraps and tickets, `olm.rs` the device's account and its letters, `outbound.rs` and `inbound.rs` the
+//! sessions of rooms, `roster.rs` the members at each place of the timeline, `trust.rs` the known keys of users,
+//! `trust_file.rs` the pins for programs without a disk, and `backup.rs` the copy that the user's devices share.
+//! `store.rs` keeps pins and letters sealed, so that a restarted program, or another one of the same device, continues
+//! from the last committed state. The protocol is in `docs/internals/encryption.md` and `keyrings.md`.
 
 mod attached;
 mod backup;
 mod inbound;
+mod keyring;
 mod olm;
 mod outbound;
 mod refusal;
@@ -22,14 +24,17 @@ mod roster;
 mod sealer;
 mod store;
 mod trust;
+mod trust_file;
 
 pub use backup::{BadRecoveryKey, RecoveryKey};
 pub use refusal::{Outlook, Refusal};
 #[allow(deprecated, reason = "programs written for earlier versions use it")]
 pub use rooms::Answer;
 pub use rooms::{AckFuture, Opener, Seals};
-pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, RestoredRoster, Sealer};
+pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, RestoredRoster, Sealer, SharedKeyrings};
+pub use store::KeyStore;
 pub use trust::{Acquaintance, ReplacedKey};
+pub use trust_file::Trust;
 
 #[cfg(test)]
 mod tests;

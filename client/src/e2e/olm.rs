@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use unibus_machine::verify_bundle;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId};
@@ -135,7 +135,7 @@ impl Olm {
         keys.sort_by_key(|(id, _)| *id);
         let fallback_key = self.account.fallback_key().iter().next().map(|(id, key)| sign(id, key, true).1);
         let one_time_keys = keys.into_iter().map(|(_, key)| key).collect();
-        let request = PublishKeysRequest { one_time_keys, fallback_key, replace: self.replaces };
+        let request = PublishKeysRequest { one_time_keys, fallback_key, replace: self.replaces, reads_keyrings: true };
         (!request.one_time_keys.is_empty() || request.fallback_key.is_some()).then_some(request)
     }
 
@@ -246,11 +246,22 @@ fn is_sound(
 
 /// An account with the keys of the device's identity; new one-time keys are numbered from `next_key_id`.
 fn account(identity: &Identity, next_key_id: u64) -> Account {
+    restore(identity, identity.curve25519_secret(), next_key_id, Value::Null)
+}
+
+/// An account whose Curve25519 key is also its fallback key, which is never used up. The account for letters has no
+/// such key, so a wrap never opens as a letter, nor a letter as a wrap.
+pub(super) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
+    restore(identity, secret, 1, json!({ "key_id": 0, "key": secret, "published": true }))
+}
+
+/// vodozemac takes given keys only through its pickle.
+fn restore(identity: &Identity, secret: &[u8; 32], next_key_id: u64, fallback_key: Value) -> Account {
     let pickle = json!({
         "signing_key": { "Normal": identity.device_key.as_bytes() },
-        "diffie_hellman_key": identity.curve25519_secret(),
+        "diffie_hellman_key": secret,
         "one_time_keys": { "next_key_id": next_key_id, "public_keys": {}, "private_keys": {} },
-        "fallback_keys": { "key_id": next_key_id, "fallback_key": null, "previous_fallback_key": null },
+        "fallback_keys": { "key_id": next_key_id, "fallback_key": fallback_key, "previous_fallback_key": null },
     });
     let pickle: AccountPickle = serde_json::from_value(pickle).expect("the format of vodozemac 0.11");
     Account::from_pickle(pickle)

@@ -89,14 +89,25 @@ impl OutboundSession {
 
     /// A new session for the current members.
     pub fn new(identity: &Identity, cluster: ClusterId, room: RoomId, roster: &Roster, now_ms: u64) -> Self {
+        Self::under(identity, cluster, room, (roster.epoch(), roster.head()), now_ms)
+    }
+
+    /// A new session for the members of an epoch, as of a roster event.
+    pub fn under(
+        identity: &Identity,
+        cluster: ClusterId,
+        room: RoomId,
+        (epoch, roster_hash): (u64, Bytes),
+        now_ms: u64,
+    ) -> Self {
         let session = GroupSession::new(SessionConfig::version_1());
         let cert = SessionCert {
             room_id: room.to_bytes(),
             session_id: Bytes::copy_from_slice(&id(&session.session_id()).expect("of vodozemac")),
             user: identity.handle.to_string(),
             device_id: identity.device_id().to_bytes(),
-            epoch: roster.epoch(),
-            roster_hash: roster.head(),
+            epoch,
+            roster_hash,
             algorithm: ALGORITHM.into(),
             created_ms: now_ms,
         };
@@ -144,12 +155,22 @@ impl OutboundSession {
     /// Returns whether the session is below its limits of messages and age.
     pub fn is_young(&self, now_ms: u64) -> bool {
         let messages_max = MESSAGES_MAX.max(MESSAGES_PER_DEVICE.saturating_mul(self.given.to.len() as u32));
-        self.sealed < messages_max && now_ms.saturating_sub(self.created_ms) < AGE_MAX_MS
+        self.sealed < messages_max && self.is_recent(now_ms)
     }
 
     /// Returns whether the session is still for the same members, and all devices that may have its key are live.
     pub fn holds(&self, epoch: u64, live: &BTreeSet<String>) -> bool {
         self.epoch == epoch && self.given.to.keys().chain(self.given.due.keys()).all(|device| live.contains(device))
+    }
+
+    /// Returns whether the session began under this roster event.
+    pub fn began_under(&self, roster_hash: &[u8]) -> bool {
+        self.given.cert().decode_unverified::<SessionCert>().is_ok_and(|cert| cert.roster_hash == roster_hash)
+    }
+
+    /// Returns whether the session is less than a day old.
+    pub fn is_recent(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.created_ms) < AGE_MAX_MS
     }
 
     /// The key from the next message on, for other devices, and for this one to read its own messages.
@@ -158,7 +179,7 @@ impl OutboundSession {
         SessionKey { cert: Some(self.given.cert()), key, exported: Bytes::new() }
     }
 
-    /// Seals a message. The session must be saved before the message is sent.
+    /// Seals a message. A stored session must be saved before the message is sent.
     pub fn seal(
         &mut self,
         author: &DeviceName,
@@ -166,7 +187,7 @@ impl OutboundSession {
         headers: &[Header],
         body: impl Into<Body>,
         now_ms: u64,
-    ) -> Bytes {
+    ) -> SealedBody {
         let Body { inside, attached, key } = body.into();
         let content = SealedContent {
             room_id: room.to_bytes(),
@@ -184,7 +205,7 @@ impl OutboundSession {
         let ciphertext = self.session.encrypt(content.encode_to_vec()).to_bytes().into();
         let session_id = Bytes::copy_from_slice(&id(&self.session.session_id()).expect("of vodozemac"));
         self.sealed += 1;
-        SealedBody { session_id, epoch: self.epoch, ciphertext, attached }.encode_to_vec().into()
+        SealedBody { session_id, epoch: self.epoch, ciphertext, attached, ..SealedBody::default() }
     }
 }
 

@@ -1,17 +1,19 @@
 //! Publishing and reading without knowing which rooms are encrypted.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
+use prost::Message as _;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
+use super::sealer::Purpose;
 use super::{Refusal, Sealer};
 use crate::platform::Platform;
-use crate::{Ack, Error, ErrorCode, Item, Message, Publisher, Situation, TokioPlatform};
+use crate::{Ack, Error, ErrorCode, Item, Message, Publisher, Received, Situation, TokioPlatform};
 
 /// The future answer to a message that was sent.
 pub type AckFuture = BoxFuture<'static, Result<Ack, Error>>;
@@ -26,17 +28,18 @@ pub struct Seals<P: Platform = TokioPlatform>(Option<(Sealer<P>, RoomId)>);
 impl<P: Platform> Seals<P> {
     /// Looks a room up. Nothing is published yet.
     pub async fn of(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
-        let room = sealer.resolve(subject).await?;
-        Ok(Self(room.map(|room| (sealer, room))))
+        let room = sealer.client().room(subject).await?;
+        Self::of_room(sealer, subject, &room).await
     }
 
     /// Like [`of`](Self::of), for the room that a node has just named for the subject.
     pub(crate) async fn of_room(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Self, Error> {
-        let room = sealer.resolve_as(subject, room).await?;
+        let room = sealer.resolve_for(subject, room, Purpose::Publish).await?;
         Ok(Self(room.map(|room| (sealer, room))))
     }
 
-    /// Returns whether a batch takes little longer than one message: the keys are saved and synced once for each call.
+    /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
+    /// little longer than one message.
     pub fn likes_many(&self) -> bool {
         self.0.is_some()
     }
@@ -53,6 +56,16 @@ impl<P: Platform> Seals<P> {
             let acks = sealer.publish(publisher, *room, &messages).await?;
             return Ok(acks.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect());
         }
+        self.submit(publisher, messages).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. In
+    /// an encrypted room, messages that are submitted after one that has failed fail too.
+    pub async fn submit(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        if let Some((sealer, room)) = &self.0 {
+            let receipts = sealer.submit(publisher, *room, messages, &publisher.unsealed.series).await?;
+            return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
+        }
         let mut answers = Vec::with_capacity(messages.len());
         for message in messages {
             answers.push(publisher.enqueue(message).await?.boxed());
@@ -64,15 +77,15 @@ impl<P: Platform> Seals<P> {
 /// Opens the messages of encrypted rooms and passes all others through.
 pub struct Opener<P: Platform = TokioPlatform> {
     sealer: Sealer<P>,
-    /// Subjects of rooms that are not encrypted, remembered so that their messages need no lookup.
-    plain: BTreeSet<Arc<str>>,
+    /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.
+    plain: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
 }
 
 impl<P: Platform> Opener<P> {
     /// Creates an opener. Nothing is sent yet.
     pub fn new(sealer: Sealer<P>) -> Self {
-        Self { sealer, plain: BTreeSet::new(), has_opened: false }
+        Self { sealer, plain: BTreeMap::new(), has_opened: false }
     }
 
     /// Prepares to receive the keys of an encrypted room before its messages arrive. The keys of a wildcard filter's
@@ -90,10 +103,16 @@ impl<P: Platform> Opener<P> {
         }
     }
 
+    /// Returns whether a message is known to need no opening. A room can become encrypted, and workers are not shown that
+    /// change, so a body that looks sealed is never passed on without a lookup.
+    fn is_plain(&self, message: &Received) -> bool {
+        self.plain.get(&message.room_id) == Some(&message.subject) && !looks_sealed(message)
+    }
+
     /// Does the slow part for many items at once, on all cores. Each item must still be [opened](Self::open).
     pub async fn open_ahead(&self, items: &[Item]) {
         let sealed = items.iter().filter_map(|item| match item {
-            Item::Message(message) if !self.plain.contains(&message.subject) => Some(message),
+            Item::Message(message) if !self.is_plain(message) => Some(message),
             _ => None,
         });
         self.sealer.open_ahead(sealed).await;
@@ -105,19 +124,20 @@ impl<P: Platform> Opener<P> {
     /// Not cancel safe: the future must be driven to its end.
     pub async fn open(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
         match item {
-            Item::Message(message) if self.plain.contains(&message.subject) => Ok((Item::Message(message), None)),
+            Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
             Item::Message(message) => {
-                let subject = message.subject.clone();
                 let opened = self.sealer.open(message).await?;
                 if opened.is_plain {
-                    self.plain.insert(subject);
+                    self.plain.insert(opened.message.room_id, opened.message.subject.clone());
+                } else {
+                    self.plain.remove(&opened.message.room_id);
                 }
                 self.has_opened |= !opened.is_plain;
                 Ok((Item::Message(opened.message), opened.refusal))
             }
             Item::Roster(change) => {
                 // It may have become encrypted.
-                self.plain.remove(&change.subject);
+                self.plain.remove(&change.room_id);
                 let refusal = self.sealer.note(&change).await?;
                 Ok((Item::Roster(change), refusal))
             }
@@ -134,4 +154,11 @@ impl<P: Platform> Opener<P> {
     pub async fn finish(&mut self) -> Result<(), Error> {
         if std::mem::take(&mut self.has_opened) { self.sealer.flush().await } else { Ok(()) }
     }
+}
+
+fn looks_sealed(message: &Received) -> bool {
+    /// The tag and the length of `SealedBody::session_id`.
+    const BEGINNING: [u8; 2] = [0x0a, 32];
+    message.body.starts_with(&BEGINNING)
+        && v1::SealedBody::decode(message.body.clone()).is_ok_and(|sealed| !sealed.ciphertext.is_empty())
 }

@@ -3,18 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use unibus_machine::{Entry, Machine, MemoryRows};
+use serde::{Deserialize, Serialize};
+use unibus_machine::{Entry, KEYRINGS_LEVEL, Machine, MemoryRows, uses_keyrings};
 use unibus_proto::id::{ClusterId, GroupId, Handle, RoomId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{Proposal, RoomCreate, RosterAppend};
+use unibus_proto::log::{FeatureLevel, Proposal, RoomCreate, RosterAppend};
 use unibus_proto::row::RoomRow;
-use unibus_proto::v1::{EpochBump, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed};
+use unibus_proto::v1::{
+    EpochBump, ReadRosterResponse, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed,
+};
 
 use crate::{Error, ErrorCode, Received, RosterChange};
 
 /// The role and user key from a place on; `None`: not a member.
 type Standing = Option<(RoomRole, [u8; 32])>;
+
+/// The facts by which a device recognises the successor of a room whose removal it has not seen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lineage {
+    /// Time of the room's creation, as its creator signed it.
+    pub created_ms: u64,
+    /// The fingerprints of its admins' user keys.
+    pub admins: Vec<[u8; 32]>,
+}
 
 /// The members of a room over time.
 pub(super) struct Roster {
@@ -34,16 +46,87 @@ pub(super) struct Roster {
     events: BTreeMap<[u8; 32], u64>,
     /// Events after which members may share the room's history.
     shared: BTreeSet<[u8; 32]>,
+    /// The height of each event, and each user's standing by height. Unlike places, heights are signed.
+    heights: BTreeMap<[u8; 32], u64>,
+    tenures: BTreeMap<Handle, Vec<(u64, Standing)>>,
+    /// The fingerprint of the creator's user key.
+    creator: [u8; 32],
+    /// An admin has chosen keyrings at some time.
+    had_keyrings: bool,
+    /// The node that answered last knows keyrings, and keeps those of this room.
+    node_knows_keyrings: bool,
+    node_keeps_keyrings: bool,
 }
 
 impl Roster {
     /// A roster without events.
     pub fn new(room: RoomId, cluster: ClusterId) -> Self {
-        let machine = Machine::new(GroupId(1), cluster, MemoryRows::default());
-        let (epochs, bumps) = (Vec::new(), Vec::new());
-        let (members, events, shared) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-        let row = RoomRow::default();
-        Self { room, machine, row, height: 0, creation: None, anchor: None, epochs, bumps, members, events, shared }
+        let mut machine = Machine::new(GroupId(1), cluster, MemoryRows::default());
+        let level = Command::FeatureLevel(FeatureLevel { level: KEYRINGS_LEVEL });
+        machine.apply(Entry { group: GroupId(1), index: 0, term: 1 }, Proposal { at_ms: 0, command: Some(level) });
+        Self {
+            room,
+            machine,
+            row: RoomRow::default(),
+            height: 0,
+            creation: None,
+            anchor: None,
+            epochs: Vec::new(),
+            bumps: Vec::new(),
+            members: BTreeMap::new(),
+            events: BTreeMap::new(),
+            shared: BTreeSet::new(),
+            heights: BTreeMap::new(),
+            tenures: BTreeMap::new(),
+            creator: [0; 32],
+            had_keyrings: false,
+            node_knows_keyrings: false,
+            node_keeps_keyrings: false,
+        }
+    }
+
+    /// Applies a page of events and bumps, and returns whether it was the last.
+    pub fn take_page(&mut self, page: ReadRosterResponse) -> Result<bool, Error> {
+        let is_last = page.is_complete || (page.entries.is_empty() && page.bumps.is_empty());
+        self.node_knows_keyrings = page.is_complete;
+        self.node_keeps_keyrings = page.keyrings;
+        self.extend(page.entries)?;
+        self.follow(page.bumps);
+        Ok(is_last)
+    }
+
+    /// Returns whether writers use keyrings. A node can deny them, which only costs convenience, but cannot impose them
+    /// on a room whose admins chose forward secrecy.
+    pub fn uses_keyrings(&self) -> bool {
+        uses_keyrings(&self.row) && self.node_keeps_keyrings
+    }
+
+    /// Returns whether nodes may keep keyrings of the room, also from before a switch to letters.
+    pub fn may_have_keyrings(&self) -> bool {
+        self.had_keyrings && self.node_knows_keyrings
+    }
+
+    /// The fingerprint of the creator's user key.
+    pub fn creator(&self) -> [u8; 32] {
+        self.creator
+    }
+
+    /// The room's time of creation and its current admins.
+    pub fn lineage(&self) -> Lineage {
+        let current = self.members.values().filter_map(|standings| standings.last()?.1);
+        let admins = current.filter(|(role, _)| *role == RoomRole::Admin).map(|(_, fingerprint)| fingerprint);
+        Lineage { created_ms: self.row.created_ms, admins: admins.collect() }
+    }
+
+    /// Returns whether an admin of an earlier room has created this one, and later than that room.
+    pub fn succeeds(&self, earlier: &Lineage) -> bool {
+        self.row.created_ms > earlier.created_ms && earlier.admins.contains(&self.creator)
+    }
+
+    /// The fingerprint of a user's key if they were a member right after an event.
+    pub fn member_after(&self, user: &Handle, event: &[u8; 32]) -> Option<[u8; 32]> {
+        let (_, fingerprint) = (*at(self.tenures.get(user)?, self.heights.get(event)? + 1)?)?;
+        Some(fingerprint)
     }
 
     /// The height of the next event.
@@ -92,12 +175,17 @@ impl Roster {
             }
             self.row = self.machine.room(self.room).unwrap_or_default();
             self.note(sequence, &event.subject_user);
+            self.had_keyrings |= uses_keyrings(&self.row);
+            if self.height == 0 {
+                self.creator = event.subject_key_fingerprint[..].try_into().unwrap_or_default();
+            }
             if let Ok(hash) = self.head()[..].try_into() {
                 self.creation.get_or_insert(hash);
                 if event.op() != RosterOp::Add {
                     self.anchor = Some(hash);
                 }
                 self.events.insert(hash, sequence);
+                self.heights.insert(hash, self.height);
                 self.shared.extend(self.policy().share_history.then_some(hash));
             }
             self.height += 1;
@@ -113,6 +201,7 @@ impl Roster {
         let Ok(user) = about.parse::<Handle>() else { return };
         let member = self.machine.member(self.room, &user);
         let standing = member.and_then(|row| Some((row.role(), row.key_fingerprint[..].try_into().ok()?)));
+        self.tenures.entry(user.clone()).or_default().push((self.height, standing));
         self.members.entry(user).or_default().push((sequence, standing));
     }
 

@@ -3,20 +3,26 @@
 //! Several programs of one device take turns: the file is locked during a transaction, so that no ratchet is used
 //! twice. A transaction is a synchronous closure, so nobody can hold the lock while waiting for a node. Changes are
 //! committed and synced before anything that depends on them is sent.
+//!
+//! A program without a writable directory keeps its changes in memory, on top of the file if there is one. That
+//! suffices for rooms with keyrings.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
+use parking_lot::{Mutex, MutexGuard};
 use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadOnlyTable, ReadableDatabase, TableDefinition, TableError};
 use ring::hmac;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use unibus_proto::files::Identity;
+use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
 use crate::platform::{Platform, random};
@@ -29,25 +35,71 @@ const NONCE_BYTES: usize = 24;
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(5);
 
+/// The place where a device keeps what it has learnt: the rooms and users that it trusts, and the keys of rooms with
+/// letters.
+#[derive(Clone, Debug)]
+pub struct KeyStore {
+    dir: Option<PathBuf>,
+}
+
+impl KeyStore {
+    /// A store in a directory, which several programs of a device may share. If the directory is not writable, changes
+    /// last only as long as the program.
+    pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: Some(dir.into()) }
+    }
+
+    /// A store that ends with the program, and writes nothing to disk. It suffices for rooms with keyrings.
+    pub fn in_memory() -> Self {
+        Self { dir: None }
+    }
+
+    /// The store of a device in one cluster.
+    pub(super) fn of(&self, identity: &Identity, cluster: ClusterId) -> Store {
+        match &self.dir {
+            Some(dir) => Store::new(identity, &dir.join(cluster.to_string())),
+            None => Store {
+                path: PathBuf::new(),
+                unwritable: Some(no_directory()).into(),
+                ..Store::new(identity, Path::new(""))
+            },
+        }
+    }
+}
+
+/// Changed records by name; `None` removes the record.
+type Changes = BTreeMap<String, Option<Zeroizing<Vec<u8>>>>;
+
 /// The file of a device's keys and sessions.
 pub(super) struct Store {
+    /// Empty if there is no file.
     path: PathBuf,
     cipher: XChaCha20Poly1305,
+    /// The reason why the file cannot be written, once that was tried.
+    unwritable: OnceLock<Option<Error>>,
+    /// Committed changes that the file cannot take.
+    memory: Mutex<Changes>,
 }
 
 impl Store {
-    /// The file of a device in `dir`. The first transaction creates it.
+    /// The file of a device in `dir`. The first change creates it.
     pub fn new(identity: &Identity, dir: &Path) -> Self {
         let device = hmac::Key::new(hmac::HMAC_SHA256, identity.device_key.as_bytes());
         let key = hmac::sign(&device, CONTEXT);
         let key = Key::try_from(key.as_ref()).expect("32 bytes");
         let path = dir.join(format!("{}.keys", identity.device_id()));
-        Self { path, cipher: XChaCha20Poly1305::new(&key) }
+        Self { path, cipher: XChaCha20Poly1305::new(&key), unwritable: OnceLock::new(), memory: Mutex::default() }
     }
 
-    /// Returns whether the file was ever created.
+    /// Returns whether anything may have been stored.
     pub fn exists(&self) -> bool {
-        self.path.exists()
+        self.path.exists() || !self.memory.lock().is_empty()
+    }
+
+    /// Fails unless changes outlive the program. Creates the file.
+    pub fn check_lasting(&self) -> Result<(), Error> {
+        let unwritable = self.unwritable.get_or_init(|| self.make().err().map(|error| failed(&self.path, error)));
+        unwritable.clone().map_or(Ok(()), Err)
     }
 
     fn make(&self) -> std::io::Result<()> {
@@ -63,7 +115,8 @@ impl Store {
         platform: &P,
         read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        read(&self.open(platform, Self::open_to_read).await?)
+        let file = self.open(platform, Self::open_to_read).await?;
+        read(&self.records(platform, file))
     }
 
     /// Reads and changes records, and commits the changes unless `change` fails.
@@ -72,17 +125,26 @@ impl Store {
         platform: &P,
         change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut records = self.open(platform, Self::open_to_write).await?;
+        let open = if self.check_lasting().is_ok() { Self::open_to_write } else { Self::open_to_read };
+        let file = self.open(platform, open).await?;
+        let mut records = self.records(platform, file);
         let result = change(&mut records)?;
         records.commit()?;
         Ok(result)
     }
 
+    fn records<P: Platform>(&self, platform: &P, file: File) -> Records<'_, P> {
+        Records { store: self, platform: platform.clone(), file, memory: self.memory.lock(), changes: Changes::new() }
+    }
+
     fn open_to_read(&self) -> Result<File, DatabaseError> {
+        if !fs::metadata(&self.path).is_ok_and(|file| file.len() > 0) {
+            return Ok(File::Absent);
+        }
         match ReadOnlyDatabase::open(&self.path) {
             Ok(database) => Ok(File::ReadOnly(database)),
             Err(locked @ DatabaseError::DatabaseAlreadyOpen) => Err(locked),
-            // Only a writer creates the file, or repairs it after a program was killed.
+            // Only a writer repairs the file after a program was killed.
             Err(_) => self.open_to_write(),
         }
     }
@@ -97,13 +159,11 @@ impl Store {
         &self,
         platform: &P,
         open: fn(&Self) -> Result<File, DatabaseError>,
-    ) -> Result<Records<'_, P>, Error> {
+    ) -> Result<File, Error> {
         let begun = platform.now();
         loop {
             match open(self) {
-                Ok(file) => {
-                    return Ok(Records { store: self, platform: platform.clone(), file, changes: BTreeMap::new() });
-                }
+                Ok(file) => return Ok(file),
                 Err(DatabaseError::DatabaseAlreadyOpen) if platform.now() - begun < PATIENCE => {}
                 Err(DatabaseError::DatabaseAlreadyOpen) => {
                     let seconds = PATIENCE.as_secs();
@@ -121,6 +181,7 @@ impl Store {
 }
 
 enum File {
+    Absent,
     ReadOnly(ReadOnlyDatabase),
     Writable(Database),
 }
@@ -130,14 +191,15 @@ pub(super) struct Records<'a, P> {
     store: &'a Store,
     platform: P,
     file: File,
-    /// Uncommitted changes; `None` removes the record.
-    changes: BTreeMap<String, Option<Zeroizing<Vec<u8>>>>,
+    memory: MutexGuard<'a, Changes>,
+    /// Uncommitted changes.
+    changes: Changes,
 }
 
 impl<P: Platform> Records<'_, P> {
     /// Reads a record, uncommitted changes included.
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let opened = match self.changes.get(name) {
+        let opened = match self.changes.get(name).or_else(|| self.memory.get(name)) {
             Some(Some(value)) => value.clone(),
             Some(None) => return Ok(None),
             None => match self.read(name)? {
@@ -161,6 +223,7 @@ impl<P: Platform> Records<'_, P> {
     /// The committed records; `None` if nothing was ever committed.
     fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, Error> {
         let transaction = match &self.file {
+            File::Absent => return Ok(None),
             File::ReadOnly(database) => database.begin_read(),
             File::Writable(database) => database.begin_read(),
         };
@@ -182,6 +245,15 @@ impl<P: Platform> Records<'_, P> {
 
     /// Names of the committed records that begin with `prefix`.
     pub fn names(&self, prefix: &str) -> Result<Vec<String>, Error> {
+        let mut names = self.names_in_file(prefix)?;
+        names.retain(|name| !self.memory.contains_key(name));
+        let in_memory = self.memory.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
+        names.extend(in_memory.filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()));
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn names_in_file(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let Some(table) = self.table()? else { return Ok(Vec::new()) };
         let mut names = Vec::new();
         for row in table.range(prefix..).map_err(|error| failed(&self.store.path, error))? {
@@ -192,6 +264,11 @@ impl<P: Platform> Records<'_, P> {
             names.push(name);
         }
         Ok(names)
+    }
+
+    /// Returns whether this program has committed a record that is not in the file.
+    pub fn is_in_memory(&self, name: &str) -> bool {
+        self.memory.get(name).is_some_and(Option::is_some)
     }
 
     /// Changes a record; takes effect with [`commit`](Self::commit).
@@ -210,7 +287,13 @@ impl<P: Platform> Records<'_, P> {
         if self.changes.is_empty() {
             return Ok(());
         }
-        let File::Writable(database) = &self.file else { unreachable!("readers have no mutable records") };
+        let File::Writable(database) = &self.file else {
+            self.memory.append(&mut self.changes);
+            if matches!(self.file, File::Absent) {
+                self.memory.retain(|_, value| value.is_some());
+            }
+            return Ok(());
+        };
         let fail = |error: &dyn std::fmt::Display| failed(&self.store.path, error);
         let transaction = database.begin_write().map_err(|error| fail(&error))?;
         {
@@ -228,6 +311,13 @@ impl<P: Platform> Records<'_, P> {
         }
         transaction.commit().map_err(|error| fail(&error))
     }
+}
+
+fn no_directory() -> Error {
+    let message = "this program keeps its keys only in memory, but keys that travel in letters need a lasting key store; \
+         set UNIBUS_KEY_STORE to a writable directory that outlives the program, or ask an admin of the room to switch \
+         it to keyrings: unibusctl room update SUBJECT --keyrings";
+    Error { situation: Situation::KeyStore, ..Error::new(ErrorCode::Invalid, message) }
 }
 
 fn failed(path: &Path, error: impl std::fmt::Display) -> Error {

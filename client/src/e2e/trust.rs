@@ -1,12 +1,14 @@
 //! The keys and device lists of other users as this device knows them. Later answers of nodes must fit, so a node
 //! that shows another key, or a list from before a device was revoked, is detected.
 
+use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
 use unibus_machine::{VerifiedDevice, verify_bundle, verify_key_change};
 use unibus_proto::id::{ClusterId, Handle};
-use unibus_proto::signed::sha256;
-use unibus_proto::v1::{DeviceList, GetDeviceListResponse, User};
+use unibus_proto::signed::{sha256, stand_in_device};
+use unibus_proto::v1::{DeviceList, GetDeviceListResponse, Signed, User};
 
+use super::keyring::Reader;
 use super::store::Records;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -19,14 +21,41 @@ pub(super) struct Devices {
     /// SHA-256 of the user's Ed25519 key.
     pub fingerprint: [u8; 32],
     pub live: Vec<VerifiedDevice>,
-    version: u64,
-    hash: [u8; 32],
+    /// Version and SHA-256 of the device list; 0 if the user has none.
+    pub version: u64,
+    pub hash: [u8; 32],
+    /// The node has shown the bundle of every listed device.
+    is_whole: bool,
 }
 
 impl Devices {
     /// The devices of a user who has not signed in yet.
     pub fn none(user: Handle, fingerprint: [u8; 32]) -> Self {
-        Self { user, fingerprint, live: Vec::new(), version: 0, hash: [0; 32] }
+        Self { user, fingerprint, live: Vec::new(), version: 0, hash: [0; 32], is_whole: true }
+    }
+
+    /// The keys for which keyrings are wrapped: those of the live devices, or the user key while there is no device
+    /// list. Only a holder of that key can sign the first list, so a member reads what was sent before their first sign-in.
+    pub fn readers(&self, user_key: &[u8]) -> Result<Vec<Reader>, Error> {
+        if !self.is_whole {
+            return Err(lie(&self.user, "the node has left out a device that the user's list names"));
+        }
+        let user = &self.user;
+        if self.version == 0 {
+            let key = VerifyingKey::try_from(user_key).ok().filter(|_| sha256(user_key) == self.fingerprint);
+            let key = key.ok_or_else(|| lie(user, "their key is not valid"))?.to_montgomery().to_bytes();
+            return Ok(vec![Reader { user: user.clone(), device: stand_in_device(user_key), key, expires_ms: 0 }]);
+        }
+        let reader = |device: &VerifiedDevice| Reader {
+            user: user.clone(),
+            device: device.id,
+            key: device.bundle.curve25519_key[..].try_into().expect("the bundle was verified"),
+            expires_ms: device.bundle.expires_ms,
+        };
+        let mut readers: Vec<Reader> = self.live.iter().map(reader).collect();
+        readers.sort_by_key(|reader| reader.device);
+        readers.dedup_by_key(|reader| reader.device);
+        Ok(readers)
     }
 
     /// Verifies the answer of a node. `None` if the user has no devices yet.
@@ -52,7 +81,9 @@ impl Devices {
             return Err(lie(&user, "the list belongs to another user"));
         }
         let (fingerprint, hash) = (sha256(&answer.user_key), signed.payload_hash());
-        Ok(Some(Self { user, fingerprint, live, version: list.version, hash }))
+        let shown: Vec<[u8; 32]> = answer.bundles.iter().map(Signed::payload_hash).collect();
+        let is_whole = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
+        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, is_whole }))
     }
 }
 
@@ -130,6 +161,11 @@ impl Acquaintance {
         Ok(Self { verified_ms: Some(now_ms), ..Self::meet(before, devices, now_ms)? })
     }
 
+    /// A user as a trust file pins them.
+    pub(super) fn pinned(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
+        Self { fingerprint, since_ms: 0, verified_ms: None, version, hash }
+    }
+
     /// Loads a known user.
     pub(super) fn load<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Self>, Error> {
         records.get(&place(user))
@@ -162,7 +198,7 @@ fn lie(user: &Handle, what: &str) -> Error {
 mod tests {
     use bytes::Bytes;
     use unibus_proto::files::Identity;
-    use unibus_proto::v1::{DeviceEnd, EndedDevice, Signed};
+    use unibus_proto::v1::{DeviceEnd, EndedDevice};
 
     use super::super::tests::{CLUSTER, NOW, identity, somebody};
     use super::*;

@@ -12,11 +12,13 @@
 mod actor;
 mod earlier;
 mod ephemeral;
+mod feed;
 mod inbox;
 mod lane;
 mod lookup;
 mod message;
 mod resume;
+pub(crate) mod unsealed;
 mod window;
 
 use std::pin::Pin;
@@ -26,13 +28,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
-use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_WINDOW};
+use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
+pub(crate) use feed::Feed;
 pub(crate) use lane::Lanes;
 pub use message::Message;
 pub use resume::ResumePoint;
@@ -44,10 +47,8 @@ use crate::{Client, Error, ErrorCode, trace};
 use actor::{Actor, Producer};
 use earlier::{AHEAD, Earlier};
 use ephemeral::EphemeralActor;
-use inbox::{Command, Outbox, Push, inbox};
-
-/// Bytes of unresolved messages of a publisher: two full requests, so that the next is ready while one is in flight.
-const WINDOW_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+use inbox::inbox;
+use unsealed::Unsealed;
 
 /// The answer to a message: it was stored, fsynced on a majority of the shard's voters, or sent if the room is
 /// ephemeral.
@@ -258,10 +259,8 @@ impl<P: Platform> PublisherBuilder<P> {
             published_before: point.published(first) - earlier.refused,
             last_before: earlier.last,
             point: shared,
-            ttl: self.ttl,
-            commands,
-            count: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
-            bytes: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
+            feed: Feed::new(commands, self.ttl),
+            unsealed: Unsealed::default(),
         })
     }
 }
@@ -278,10 +277,8 @@ pub struct Publisher {
     point: Arc<Mutex<ResumePoint>>,
     published_before: u64,
     last_before: Option<Seen>,
-    ttl: Option<Duration>,
-    commands: Outbox,
-    count: Arc<Semaphore>,
-    bytes: Arc<Semaphore>,
+    pub(crate) feed: Feed,
+    pub(crate) unsealed: Unsealed,
 }
 
 impl Publisher {
@@ -313,7 +310,7 @@ impl Publisher {
 
     /// The time to live of the messages.
     pub(crate) fn ttl(&self) -> Option<Duration> {
-        self.ttl
+        self.feed.ttl
     }
 
     /// Publishes a message and waits until it is stored, or sent.
@@ -326,50 +323,20 @@ impl Publisher {
     pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
         let message = message.into();
         message.check()?;
-        let size = message.size();
-        self.push(message.into_wire(), size).await
+        self.feed.enqueue(message, trace::current()).await
     }
 
     /// Like [`enqueue`](Self::enqueue), for a part of a blob, which is sealed already. Readers find it only through a
     /// message that names its place.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
         let size = Message::new(body.clone()).size();
-        self.push(v1::OutgoingMessage { headers: Vec::new(), body, part: true }, size).await
-    }
-
-    /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting if the window is full.
-    pub(crate) fn try_enqueue(&self, message: &Message) -> Result<Option<Receipt>, Error> {
-        message.check()?;
-        let size = message.size();
-        let count = self.count.clone().try_acquire_owned().ok();
-        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
-        permits.map(|permits| self.admit(message.clone().into_wire(), size, permits)).transpose()
-    }
-
-    async fn push(&self, message: v1::OutgoingMessage, size: usize) -> Result<Receipt, Error> {
-        let (count, bytes) = (self.count.clone().acquire_owned(), self.bytes.clone());
-        let count = count.await.map_err(|_| closed())?;
-        let bytes = bytes.acquire_many_owned(size as u32).await.map_err(|_| closed())?;
-        self.admit(message, size, (count, bytes))
-    }
-
-    fn admit(
-        &self,
-        message: v1::OutgoingMessage,
-        size: usize,
-        permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
-    ) -> Result<Receipt, Error> {
-        let (done, answer) = oneshot::channel();
-        let push = Push { message, size, traceparent: trace::current(), done, permits };
-        self.commands.send(Command::Push(push))?;
-        Ok(Receipt { answer })
+        self.feed.push(v1::OutgoingMessage { headers: Vec::new(), body, part: true }, size, trace::current()).await
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
     pub async fn flush(&self) -> Result<(), Error> {
-        let (done, flushed) = oneshot::channel();
-        self.commands.send(Command::Flush(done))?;
-        flushed.await.map_err(|_| closed())?
+        self.unsealed.emptied().await;
+        self.feed.flush().await
     }
 
     /// Waits like [`flush`](Self::flush), and ends the publisher.

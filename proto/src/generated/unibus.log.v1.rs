@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -118,7 +118,8 @@ pub mod proposal {
         /// shard: records the results of delivered messages.
         #[prost(message, tag = "37")]
         ConsumerAck(super::ConsumerAck),
-        /// meta: records that every node supports the commands of this level. Known from level 2 on.
+        /// meta: records that every node supports the commands of this level. Known from level 2 on. From level 8 on
+        /// also in each shard, after meta: the rules of that level hold for the shard's later entries.
         #[prost(message, tag = "38")]
         FeatureLevel(super::FeatureLevel),
         /// meta: replaces a user's key. Known from level 5 on.
@@ -131,6 +132,12 @@ pub mod proposal {
         /// shard: deletes the oldest entries of a room. Known from level 5 on.
         #[prost(message, tag = "41")]
         RoomPurge(super::RoomPurge),
+        /// shard: stores a keyring with its wraps. Known from level 8 on.
+        #[prost(message, tag = "42")]
+        KeyringPut(super::super::super::v1::PutKeyringRequest),
+        /// shard: stores more wraps of keyrings. Known from level 8 on.
+        #[prost(message, tag = "43")]
+        WrapsAdd(super::WrapsAdd),
     }
 }
 /// A node of the plan.
@@ -293,6 +300,19 @@ pub struct RoomPurge {
     /// The first sequence that stays, at most the next one.
     #[prost(uint64, tag = "3")]
     pub before_sequence: u64,
+}
+/// Stores wraps of a room's keyrings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WrapsAdd {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The giving device, as signed in.
+    #[prost(message, optional, tag = "2")]
+    pub giver: ::core::option::Option<super::super::v1::DeviceName>,
+    /// The wraps.
+    #[prost(message, repeated, tag = "3")]
+    pub wraps: ::prost::alloc::vec::Vec<super::super::v1::Wrap>,
 }
 /// Stores messages of one shard.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -493,6 +513,9 @@ pub struct AccessChanged {
     /// from level 5 on.
     #[prost(bytes = "bytes", tag = "7")]
     pub user_key: ::prost::bytes::Bytes,
+    /// True in the shard that has the user's devices, or will have them. Known from level 8 on.
+    #[prost(bool, tag = "8")]
+    pub is_home: bool,
 }
 /// Records that every shard has a version of a principal's access.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -519,6 +542,9 @@ pub struct KeysPublish {
     /// True if all other one-time keys of the pool are deleted.
     #[prost(bool, tag = "4")]
     pub replace: bool,
+    /// True if the device's client reads keyrings. Known from level 8 on.
+    #[prost(bool, tag = "5")]
+    pub reads_keyrings: bool,
 }
 /// Claims keys.
 #[derive(Clone, PartialEq, ::prost::Message)]

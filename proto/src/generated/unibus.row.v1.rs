@@ -35,6 +35,12 @@ pub struct GroupRow {
     /// Log time is ahead of what most clocks agree on: ages are judged by their time, which only ticks state.
     #[prost(bool, tag = "11")]
     pub time_in_doubt: bool,
+    /// shard: the feature level whose rules hold; 0 below level 8.
+    #[prost(uint32, tag = "12")]
+    pub feature_level: u32,
+    /// shard: log time of the last recovery or restore from level 8 on; 0 = none.
+    #[prost(uint64, tag = "13")]
+    pub recovered_ms: u64,
 }
 /// meta: the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -210,6 +216,9 @@ pub struct RoomRow {
     /// Number of entries just below the floor that were deleted because their time to live was over: no reader misses them.
     #[prost(uint64, tag = "19")]
     pub expired: u64,
+    /// Writers use keyrings, if the room is encrypted.
+    #[prost(bool, tag = "20")]
+    pub keyrings: bool,
 }
 /// shard: consecutive entries of a room in one segment, counted together. By room and first sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -350,6 +359,9 @@ pub struct RevocationRow {
     /// Its number.
     #[prost(uint64, tag = "1")]
     pub number: u64,
+    /// Nothing was revoked, but the user's devices or status changed, which concerns only rooms with keyrings.
+    #[prost(bool, tag = "2")]
+    pub only_keyrings: bool,
 }
 /// shard: a complete segment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -386,6 +398,12 @@ pub struct KeyPoolRow {
     /// been issued already, and the record of that was lost.
     #[prost(uint64, tag = "6")]
     pub recoveries: u64,
+    /// The client that published keys last reads keyrings.
+    #[prost(bool, tag = "7")]
+    pub reads_keyrings: bool,
+    /// With `reads_keyrings`: log time until which the device still gets letters, because it ran an older client before.
+    #[prost(uint64, tag = "8")]
+    pub letters_until_ms: u64,
 }
 /// A user who claimed one-time keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -422,6 +440,68 @@ pub struct KeyBackupRow {
     /// Number of keys in it. Those of earlier versions are deleted in steps.
     #[prost(uint32, tag = "3")]
     pub keys: u32,
+}
+/// shard: a keyring, by room and id.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyringRow {
+    /// Signed of type "keyring".
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<super::super::v1::Signed>,
+    /// Proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<super::super::v1::ActorProof>,
+    /// True while all wraps of its writer are stored.
+    #[prost(bool, tag = "3")]
+    pub is_complete: bool,
+    /// The sequence after its last message; 0 = it has none.
+    #[prost(uint64, tag = "4")]
+    pub end_sequence: u64,
+    /// True if nothing needed it at the last check, and nothing has used it since.
+    #[prost(bool, tag = "5")]
+    pub is_idle: bool,
+}
+/// shard: a wrap, by room, keyring, reader and giver.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WrapRow {
+    /// The Olm message.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ciphertext: ::prost::bytes::Bytes,
+}
+/// shard: the sealed key of a session, by room, keyring and session.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TicketRow {
+    /// The ticket.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ticket: ::prost::bytes::Bytes,
+    /// The sequence after the session's last message.
+    #[prost(uint64, tag = "2")]
+    pub end_sequence: u64,
+    /// True if nothing needed it at the last check, and nothing has used it since.
+    #[prost(bool, tag = "3")]
+    pub is_idle: bool,
+}
+/// shard: the keyrings that a user writes with in a room, by room and handle.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WriterRow {
+    /// One for each device.
+    #[prost(message, repeated, tag = "1")]
+    pub newest: ::prost::alloc::vec::Vec<NewestKeyring>,
+    /// The day of the user's last new keyring, counted from the Unix epoch in log time.
+    #[prost(uint64, tag = "2")]
+    pub day: u64,
+    /// Number of the user's new keyrings on that day.
+    #[prost(uint32, tag = "3")]
+    pub keyrings: u32,
+}
+/// The keyring that a device stored last.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NewestKeyring {
+    /// The device (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// The keyring (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub keyring_id: ::prost::bytes::Bytes,
 }
 /// shard: a consumer. By room, user and name.
 #[derive(Clone, PartialEq, ::prost::Message)]

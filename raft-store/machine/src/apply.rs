@@ -11,8 +11,8 @@ use crate::fields::invalid;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step};
 use crate::{
-    backup, batch, check, closing, cluster, consumer, device, directory, epoch, expiry, grant, keys, mailbox, node,
-    publish, recovery, room, timeline, user,
+    backup, batch, check, closing, cluster, consumer, device, directory, epoch, expiry, grant, keyring, keys, mailbox,
+    node, publish, recovery, room, timeline, user,
 };
 
 /// The replicated rules of one group over its rows.
@@ -110,6 +110,8 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::FeatureLevel(raise) => cluster::raise_level(step, raise),
         Command::RoomForget(forget) => closing::forget_in_directory(step, &forget),
         Command::RoomPurge(purge) => closing::purge(step, &purge),
+        Command::KeyringPut(put) => keyring::put(step, put),
+        Command::WrapsAdd(add) => keyring::add_wraps(step, add),
     }
 }
 
@@ -157,9 +159,11 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::ConsumerRemove(_) => ("ConsumerRemove", GroupKind::Shard),
         Command::ConsumerFetch(_) => ("ConsumerFetch", GroupKind::Shard),
         Command::ConsumerAck(_) => ("ConsumerAck", GroupKind::Shard),
-        Command::FeatureLevel(_) => ("FeatureLevel", GroupKind::Meta),
+        Command::FeatureLevel(_) => ("FeatureLevel", GroupKind::Any),
         Command::RoomForget(_) => ("RoomForget", GroupKind::Any),
         Command::RoomPurge(_) => ("RoomPurge", GroupKind::Shard),
+        Command::KeyringPut(_) => ("KeyringPut", GroupKind::Shard),
+        Command::WrapsAdd(_) => ("WrapsAdd", GroupKind::Shard),
     };
     match (kind, group.is_meta()) {
         (GroupKind::Any, _) | (GroupKind::Meta, true) | (GroupKind::Shard, false) => Ok(()),

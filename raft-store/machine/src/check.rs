@@ -20,7 +20,7 @@ use unibus_proto::v1::{
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
-use crate::{answers, check_keys, check_retention, closing, consumer, grant, node, producer, request, user};
+use crate::{answers, check_keys, check_retention, closing, consumer, grant, keyring, node, producer, request, user};
 
 pub(crate) type Result = std::result::Result<(), String>;
 
@@ -47,6 +47,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     each_row::<_, ConsumerRow>(rows, &[ordinal::CONSUMER], |key, row| consumer::check(rows, key, &row))?;
     removals_have_their_room(rows)?;
     check_keys::check(rows)?;
+    keyring::check(rows)?;
     check_retention::check(machine)
 }
 

@@ -19,8 +19,12 @@ use crate::step::{CommandReply, Step, done};
 /// encrypted ephemeral rooms, and rooms that share their history. 4: the limit on a user's producers. 5: log
 /// time in doubt, producers that are remembered for less than a day, consumers that are changed in part or
 /// moved, rooms that are removed or purged. 6: consumers that keep an order by key,
-/// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id.
-pub const FEATURE_LEVEL: u32 = 7;
+/// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id. 8: keyrings,
+/// and a size limit that does not count a message's seal.
+pub const FEATURE_LEVEL: u32 = 8;
+/// The feature level of keyrings. It is the first level that shards record too, because it changes the effect of
+/// commands that older nodes know.
+pub const KEYRINGS_LEVEL: u32 = 8;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.
@@ -44,6 +48,13 @@ pub(crate) fn init<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result
 pub(crate) fn raise_level<R: Rows>(step: &mut Step<'_, R>, raise: FeatureLevel) -> Result<CommandReply, Reject> {
     let known = (1..=FEATURE_LEVEL).contains(&raise.level);
     require(known, || invalid(format!("level {}: this version knows 1 to {FEATURE_LEVEL}", raise.level)))?;
+    if !step.id.is_meta() {
+        require(raise.level >= KEYRINGS_LEVEL, || {
+            invalid(format!("FeatureLevel in group {}: it belongs to meta", step.id))
+        })?;
+        step.group.feature_level = step.group.feature_level.max(raise.level);
+        return Ok(done());
+    }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;
     let feature_level = cluster.feature_level.max(raise.level);
     rows::put(step.rows, &Key::Cluster, &ClusterRow { feature_level, ..cluster });

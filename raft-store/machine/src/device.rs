@@ -350,6 +350,9 @@ pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> R
     let version = change.version;
     if revokes(&row, &list) {
         epoch::revoked(step, user.as_str());
+    } else if row.version > 0 {
+        // The first list needs no new keyrings: its signer opens the wraps for the user key.
+        epoch::readers_changed(step, user.as_str());
     }
     store(step, &user, row, put.device_list, change);
     step.events.push(Event::DevicesChanged { user });

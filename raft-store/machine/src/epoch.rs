@@ -1,5 +1,6 @@
 //! Epochs that begin without a roster event. When a member or one of their devices is revoked in the cluster,
-//! their rooms begin a new epoch and refuse messages that are sealed with the keys they had.
+//! their rooms begin a new epoch and refuse messages that are sealed with the keys they had. Rooms with keyrings
+//! do so after every change of a member's devices or status, so that writers need not poll for new readers.
 //!
 //! The user's shard numbers each revocation and keeps a mark (`Revocation`) until all of the user's rooms
 //! have followed. The node that handles a revocation writes `EpochBumps` into the log of each shard, and then
@@ -21,8 +22,21 @@ use crate::step::{CommandReply, Step, done};
 /// Notes that a user of this shard, or one of their devices, was revoked, so that their rooms begin a new
 /// epoch.
 pub(crate) fn revoked<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+    mark(step, user, false);
+}
+
+/// Notes that the readers of a user of this shard changed in another way, so that their rooms with keyrings begin a new
+/// epoch.
+pub(crate) fn readers_changed<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+    if step.knows_keyrings() {
+        let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
+        mark(step, user, pending.is_none_or(|pending| pending.only_keyrings));
+    }
+}
+
+fn mark<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
     step.group.revocations += 1;
-    rows::put(step.rows, &Key::Revocation(user), &RevocationRow { number: step.group.revocations });
+    rows::put(step.rows, &Key::Revocation(user), &RevocationRow { number: step.group.revocations, only_keyrings });
 }
 
 pub(crate) fn bump<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBumps) -> Result<CommandReply, Reject> {

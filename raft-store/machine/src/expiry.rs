@@ -1,5 +1,5 @@
-//! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers, and
-//! has `retention.rs` check rooms whose entries have become too old.
+//! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers,
+//! collects keyrings, and has `retention.rs` check rooms whose entries have become too old.
 
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
@@ -7,16 +7,17 @@ use unibus_proto::v1::Reject;
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
-use crate::{producer, request, retention};
+use crate::{keyring, producer, request, retention};
 
 /// Rows that one tick processes, so that it cannot hold up the group; the next deadline stays due until all
 /// are done.
 const TICK_ROWS_MAX: usize = 1_000;
 
-const KINDS: [u8; 2] = [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY];
+const KINDS: [u8; 4] = [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
 
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
     step.tick(tick.in_doubt);
+    let mut work = retention::Work::default();
     for kind in KINDS {
         let (from, _) = range_of_kind(kind);
         let to = [&[kind], &step.aged_ms().saturating_add(1).to_be_bytes()[..]].concat();
@@ -25,6 +26,8 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
             match Key::parse(&key) {
                 Some(Key::RequestExpiry(_, id)) => request::forget(step, id),
                 Some(Key::ProducerExpiry(_, room, producer)) => producer::expire(step, room, producer),
+                Some(Key::TicketDue(_, room, keyring, session)) => keyring::review_ticket(step, room, keyring, session),
+                Some(Key::KeyringDue(_, room, keyring)) => keyring::review(step, room, keyring, &mut work),
                 other => unreachable!("{other:?} among the deadlines"),
             }
         }
@@ -39,6 +42,7 @@ pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
         let (key, _) = rows.scan(&from, &to, 1).into_iter().next()?;
         match Key::parse(&key)? {
             Key::RequestExpiry(at, _) | Key::ProducerExpiry(at, ..) | Key::RetentionDue(at, _) => Some(at),
+            Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) => Some(at),
             _ => None,
         }
     };

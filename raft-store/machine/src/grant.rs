@@ -147,10 +147,13 @@ pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Resu
     let takes_away = told.grants.is_empty() || told.status == UserStatus::Revoked as i32;
     if told.version > known.version && !(takes_away && mutants::is(mutants::ACCESS_CHANGE_IGNORED)) {
         let is_revoked = told.status() == UserStatus::Revoked && known.status() != UserStatus::Revoked;
+        let is_reinstated = told.status() != UserStatus::Revoked && known.status() == UserStatus::Revoked;
         let has_devices = rows::exists(step.rows, &Key::DeviceList(&told.principal));
         let is_rekeyed = has_devices && !told.user_key.is_empty() && device::rekey(step, &principal, &told.user_key);
         if has_devices && (is_revoked || is_rekeyed) {
             epoch::revoked(step, &told.principal);
+        } else if told.is_home && (is_revoked || is_reinstated) {
+            epoch::readers_changed(step, &told.principal);
         }
         let AccessChanged { version, status, role, key_fingerprint, grants, user_key, .. } = told;
         rows::put(step.rows, &key, &AccessRow { version, status, role, key_fingerprint, grants, user_key });

@@ -38,6 +38,12 @@
 //! | 36 | Revocation: handle | `RevocationRow`: some room has not followed it yet | shard |
 //! | 37 | Consumer: room id, handle, 0, name | `ConsumerRow` | shard |
 //! | 38 | PendingRemoval: room id | empty: removed, and the directory may still have it | shard |
+//! | 39 | Keyring: room id, keyring id | `KeyringRow` | shard |
+//! | 40 | Wrap: room id, keyring id, reading device, giving device | `WrapRow` | shard |
+//! | 41 | Ticket: room id, keyring id, session id | `TicketRow` | shard |
+//! | 42 | Writer: room id, handle | `WriterRow` | shard |
+//! | 43 | KeyringDue: time, room id, keyring id | empty: one per keyring, at its next check | shard |
+//! | 44 | TicketDue: time, room id, keyring id, session id | empty: at the next check of a ticket, which may be gone | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -117,6 +123,18 @@ pub enum Key<'a> {
     Consumer(RoomId, &'a str, &'a str),
     /// A removed room that the directory may still have.
     PendingRemoval(RoomId),
+    /// A keyring of a room.
+    Keyring(RoomId, [u8; 32]),
+    /// A wrap of a keyring, by its reader and its giver.
+    Wrap(RoomId, [u8; 32], DeviceId, DeviceId),
+    /// The ticket of a session under a keyring.
+    Ticket(RoomId, [u8; 32], [u8; 32]),
+    /// The keyrings that a user writes with in a room.
+    Writer(RoomId, &'a str),
+    /// The time of the next check whether a keyring is still needed.
+    KeyringDue(u64, RoomId, [u8; 32]),
+    /// The time of the next check whether a ticket is still needed.
+    TicketDue(u64, RoomId, [u8; 32], [u8; 32]),
 }
 
 /// The first byte of each kind of key.
@@ -157,6 +175,12 @@ pub mod ordinal {
     pub const REVOCATION: u8 = 36;
     pub const CONSUMER: u8 = 37;
     pub const PENDING_REMOVAL: u8 = 38;
+    pub const KEYRING: u8 = 39;
+    pub const WRAP: u8 = 40;
+    pub const TICKET: u8 = 41;
+    pub const WRITER: u8 = 42;
+    pub const KEYRING_DUE: u8 = 43;
+    pub const TICKET_DUE: u8 = 44;
 }
 
 impl<'a> Key<'a> {
@@ -198,6 +222,12 @@ impl<'a> Key<'a> {
             Self::Revocation(_) => ordinal::REVOCATION,
             Self::Consumer(..) => ordinal::CONSUMER,
             Self::PendingRemoval(_) => ordinal::PENDING_REMOVAL,
+            Self::Keyring(..) => ordinal::KEYRING,
+            Self::Wrap(..) => ordinal::WRAP,
+            Self::Ticket(..) => ordinal::TICKET,
+            Self::Writer(..) => ordinal::WRITER,
+            Self::KeyringDue(..) => ordinal::KEYRING_DUE,
+            Self::TicketDue(..) => ordinal::TICKET_DUE,
         }
     }
 
@@ -221,7 +251,9 @@ impl<'a> Key<'a> {
             }
             Self::Request(request) => [head, &request.0].concat(),
             Self::RequestExpiry(at, request) => [head, &number(at), &request.0].concat(),
-            Self::Member(room, name) | Self::ProducerCount(room, name) => [head, &room.0, name.as_bytes()].concat(),
+            Self::Member(room, name) | Self::ProducerCount(room, name) | Self::Writer(room, name) => {
+                [head, &room.0, name.as_bytes()].concat()
+            }
             Self::Roster(room, at) | Self::Span(room, at) | Self::EpochBump(room, at) => {
                 [head, &room.0, &number(at)].concat()
             }
@@ -240,6 +272,11 @@ impl<'a> Key<'a> {
             Self::Answers(room, producer, page) => [head, &room.0, &producer.0, &number(page)].concat(),
             Self::RetentionDue(at, room) => [head, &number(at), &room.0].concat(),
             Self::Consumer(room, user, name) => [head, &room.0, user.as_bytes(), &[0], name.as_bytes()].concat(),
+            Self::Keyring(room, keyring) => [head, &room.0, &keyring].concat(),
+            Self::Wrap(room, keyring, reader, giver) => [head, &room.0, &keyring, &reader.0, &giver.0].concat(),
+            Self::Ticket(room, keyring, session) => [head, &room.0, &keyring, &session].concat(),
+            Self::KeyringDue(at, room, keyring) => [head, &number(at), &room.0, &keyring].concat(),
+            Self::TicketDue(at, room, keyring, session) => [head, &number(at), &room.0, &keyring, &session].concat(),
         }
     }
 
@@ -285,6 +322,14 @@ impl<'a> Key<'a> {
             ordinal::REVOCATION => Self::Revocation(rest.name()?),
             ordinal::CONSUMER => Self::Consumer(RoomId(rest.array()?), rest.name()?, rest.name()?),
             ordinal::PENDING_REMOVAL => Self::PendingRemoval(RoomId(rest.array()?)),
+            ordinal::KEYRING => Self::Keyring(RoomId(rest.array()?), rest.array()?),
+            ordinal::WRAP => {
+                Self::Wrap(RoomId(rest.array()?), rest.array()?, DeviceId(rest.array()?), DeviceId(rest.array()?))
+            }
+            ordinal::TICKET => Self::Ticket(RoomId(rest.array()?), rest.array()?, rest.array()?),
+            ordinal::WRITER => Self::Writer(RoomId(rest.array()?), rest.name()?),
+            ordinal::KEYRING_DUE => Self::KeyringDue(rest.number()?, RoomId(rest.array()?), rest.array()?),
+            ordinal::TICKET_DUE => Self::TicketDue(rest.number()?, RoomId(rest.array()?), rest.array()?, rest.array()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)
@@ -339,6 +384,16 @@ pub fn range_of_answers(room: RoomId, producer: ProducerId) -> (Vec<u8>, Vec<u8>
 /// The keys of one kind that belong to a room.
 pub fn range_of_room(ordinal: u8, room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal], &room.0[..]].concat())
+}
+
+/// The keys of one kind that belong to a keyring.
+pub(crate) fn range_of_keyring(ordinal: u8, room: RoomId, keyring: &[u8; 32]) -> (Vec<u8>, Vec<u8>) {
+    range_of(&[&[ordinal], &room.0[..], keyring].concat())
+}
+
+/// The keys of a keyring's wraps for one reader.
+pub(crate) fn range_of_wraps(room: RoomId, keyring: &[u8; 32], reader: DeviceId) -> (Vec<u8>, Vec<u8>) {
+    range_of(&[&[ordinal::WRAP], &room.0[..], keyring, &reader.0].concat())
 }
 
 /// The keys of a room's producers.

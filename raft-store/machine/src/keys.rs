@@ -8,11 +8,12 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle};
-use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, ONE_TIME_KEYS_MAX, ONE_TIME_KEYS_PER_TAKER_MAX};
+use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, LETTERS_GRACE, ONE_TIME_KEYS_MAX, ONE_TIME_KEYS_PER_TAKER_MAX};
 use unibus_proto::log::{KeysClaim, KeysPublish};
 use unibus_proto::row::{KeyPoolRow, KeyTaker};
 use unibus_proto::v1::{ClaimKeysResponse, ClaimedKey, DeviceName, OneTimeKey, PublishKeysResponse, Reject, Signed};
 
+use crate::epoch;
 use crate::fields::{at_most, hash, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::mailbox;
@@ -39,7 +40,9 @@ pub(crate) fn live<R: Rows>(rows: &R, name: Option<&DeviceName>) -> Result<(Hand
 pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> Result<CommandReply, Reject> {
     let (user, device) = live(step.rows, publish.device.as_ref())?;
     let owner = (user.as_str(), device);
-    let mut pool: KeyPoolRow = rows::get(step.rows, &Key::KeyPool(owner.0, device)).unwrap_or_default();
+    let before: Option<KeyPoolRow> = rows::get(step.rows, &Key::KeyPool(owner.0, device));
+    let needed_letters = before.as_ref().is_some_and(|pool| needs_letters(pool, step.now()));
+    let mut pool = before.unwrap_or_default();
     at_most(publish.one_time_keys.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys")?;
     let (mut new, mut kept) = (Vec::new(), BTreeSet::new());
     for signed in publish.one_time_keys {
@@ -76,6 +79,15 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
     if !new.is_empty() {
         pool.takers.clear();
     }
+    if step.knows_keyrings() {
+        if publish.reads_keyrings && !pool.reads_keyrings && needed_letters {
+            pool.letters_until_ms = step.now().saturating_add(LETTERS_GRACE.as_millis() as u64);
+        }
+        pool.reads_keyrings = publish.reads_keyrings;
+        if !publish.reads_keyrings && !needed_letters {
+            epoch::readers_changed(step, owner.0);
+        }
+    }
     lost.iter().for_each(|key| step.rows.delete(key));
     new.iter().for_each(|(id, signed)| rows::put(step.rows, &Key::OneTimeKey(owner.0, device, *id), signed));
     rows::put(step.rows, &Key::KeyPool(owner.0, device), &pool);
@@ -85,6 +97,11 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
         fallback_used: pool.fallback_used,
         letters_taken: mailbox::taken(step.rows, owner.0, device),
     }))
+}
+
+/// True if a device may run a client that cannot read keyrings.
+pub(crate) fn needs_letters(pool: &KeyPoolRow, now_ms: u64) -> bool {
+    !pool.reads_keyrings || now_ms < pool.letters_until_ms
 }
 
 /// The keys of a pool that are not in `kept`.

@@ -40,7 +40,7 @@
 //!
 //! Files: [`key`] is the table of all rows; `apply.rs` says which file handles which command; each
 //! subject has a file (`cluster.rs`, `node.rs`, `user.rs`, `grant.rs` and `access.rs`, `device.rs`,
-//! `keys.rs`, `mailbox.rs` and `backup.rs`, `directory.rs`, `roster.rs` and `room.rs`, `publish.rs` with
+//! `keyring/`, `keys.rs`, `mailbox.rs` and `backup.rs`, `directory.rs`, `roster.rs` and `room.rs`, `publish.rs` with
 //! `producer.rs`, `answers.rs` and `timeline.rs`, `consumer.rs`, `retention.rs`, `closing.rs`, `expiry.rs`); `check.rs` and
 //! `check_retention.rs` hold the invariants. Admission runs the public checks ([`verify_create`],
 //! [`verify_roster`], [`verify_bundle`], [`verify_device_list`]) before it proposes.
@@ -65,6 +65,7 @@ mod expiry;
 mod fields;
 mod grant;
 pub mod key;
+mod keyring;
 mod keys;
 mod mailbox;
 pub mod mutants;
@@ -85,9 +86,10 @@ mod views;
 
 pub use access::{AccessTarget, RoomAccess, Rule, Standing, decide};
 pub use apply::Machine;
-pub use cluster::FEATURE_LEVEL;
+pub use cluster::{FEATURE_LEVEL, KEYRINGS_LEVEL};
 pub use device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use event::{Applied, Entry, Event, StoredDelivery};
+pub use keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use publish::{bad_size, sealed_with};
 pub use room::is_ephemeral;
 pub use roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};

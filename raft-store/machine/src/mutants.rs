@@ -49,6 +49,9 @@ pub const PURGE_IGNORED: &str = "purge-ignored";
 /// Lets one-time keys survive a recovery, although they may have been handed out since.
 pub const KEYS_SURVIVE_RESTORE: &str = "keys-survive-restore";
 
+/// Accepts messages under a keyring that was made for an earlier roster, which a new member cannot open.
+pub const OLD_KEYRING_ACCEPTED: &str = "old-keyring-accepted";
+
 /// True if the bug of this name is on.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {

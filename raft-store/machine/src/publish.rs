@@ -16,17 +16,21 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     BATCH_MESSAGES_MAX, BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
+    SEAL_BYTES_MAX,
 };
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
-use unibus_proto::row::RoomRow;
+use unibus_proto::row::{GroupRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
 
 use crate::access;
 use crate::answers::Known;
+use crate::apply::Machine;
 use crate::closing;
+use crate::cluster::KEYRINGS_LEVEL;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
+use crate::keyring::KeyUses;
 use crate::mutants;
 use crate::producer::{self, Producer};
 use crate::retention;
@@ -51,6 +55,7 @@ struct Loaded {
     rooms: BTreeMap<RoomId, Room>,
     denied: BTreeMap<(RoomId, Handle), Option<Reject>>,
     producers: BTreeMap<(RoomId, ProducerId), Producer>,
+    keys: KeyUses,
 }
 
 struct Room {
@@ -66,6 +71,7 @@ impl Loaded {
             rows::put(step.rows, &Key::Room(id), &room.row);
         }
         work.finish(step);
+        self.keys.flush(step);
         for producer in self.producers.into_values() {
             producer.flush(step);
         }
@@ -98,6 +104,7 @@ struct Publishing<'a> {
     /// The refusal for a sender who may not publish.
     denied: Option<Reject>,
     producer: &'a mut Producer,
+    keys: &'a mut KeyUses,
     sender: Sender,
     appender: Appender,
     outcomes: Vec<PublishOutcome>,
@@ -151,7 +158,7 @@ impl<'a> Publishing<'a> {
         producer.keep(group.kept_ms);
         let sender = Sender::new(ids.user.as_str(), &group.device_id, &group.producer_id);
         let appender = Appender::for_messages(&sender, &group.messages, group.ttl_ms);
-        Ok(Self { ids, room, denied, producer, sender, appender, outcomes: Vec::new() })
+        Ok(Self { ids, room, denied, producer, keys: &mut loaded.keys, sender, appender, outcomes: Vec::new() })
     }
 
     fn run<R: Rows>(
@@ -178,7 +185,7 @@ impl<'a> Publishing<'a> {
                 let again = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
                 return Outcome::Stored(Stored { first_sequence: again.0 });
             }
-            return self.first_answer(number, known, &message);
+            return self.first_answer(number, known, &message, body_bytes_max(&step.group, &self.room.row, &message));
         }
         let next = self.producer.next();
         if number != next {
@@ -189,7 +196,7 @@ impl<'a> Publishing<'a> {
         {
             return Outcome::Reject(reject.clone());
         }
-        let sealed = match self.check(&message) {
+        let sealed = match self.check(step, &message) {
             Ok(sealed) => sealed,
             Err(reject) => {
                 self.producer.refused(step.rows, &reject.code, digest);
@@ -197,26 +204,30 @@ impl<'a> Publishing<'a> {
             }
         };
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
-        self.producer.stored(step.rows, sequence, digest, sealed);
+        if let Some(sealed) = sealed.as_ref().filter(|_| step.knows_keyrings()) {
+            self.keys.stored(self.ids.room, sealed, sequence);
+        }
+        let saved = sealed.filter(|sealed| !(sealed.in_memory && step.knows_keyrings()));
+        self.producer.stored(step.rows, sequence, digest, saved);
         Outcome::Stored(Stored { first_sequence: sequence.0 })
     }
 
     /// Checks whether the message may be stored, and returns its seal in an encrypted room.
-    fn check(&self, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
-        match self.denied.clone().or_else(|| bad_size(message)) {
-            Some(reject) => Err(reject),
-            None => sealed_with(&self.room.row, message),
+    fn check<R: Rows>(&mut self, step: &Step<'_, R>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
+        match &self.denied {
+            Some(reject) => Err(reject.clone()),
+            None => admit(step.rows, &step.group, (self.ids.room, &self.room.row), self.ids.device, self.keys, message),
         }
     }
 
-    fn first_answer(&self, number: u64, known: Known, message: &OutgoingMessage) -> Outcome {
+    fn first_answer(&self, number: u64, known: Known, message: &OutgoingMessage, body_max: usize) -> Outcome {
         match known {
             Known::Stored(sequence) if mutants::is(mutants::RETRY_ANSWERED_OTHERWISE) => {
                 Outcome::Duplicate(Stored { first_sequence: sequence.0 + 1 })
             }
             Known::Stored(sequence) => Outcome::Duplicate(Stored { first_sequence: sequence.0 }),
             Known::Forgotten => Outcome::Duplicate(Stored { first_sequence: 0 }),
-            Known::Refused(code) => Outcome::Reject(refused(&code, &self.ids, message)),
+            Known::Refused(code) => Outcome::Reject(refused(&code, &self.ids, message, body_max)),
             Known::Reused => Outcome::Reject(reject(
                 ErrorCode::IdReused,
                 format!(
@@ -227,6 +238,38 @@ impl<'a> Publishing<'a> {
             )),
         }
     }
+}
+
+impl<R: Rows> Machine<R> {
+    /// The refusal of each message that a device sends to an ephemeral room, if its size or its seal is wrong (shard).
+    pub fn refusals(&self, room: RoomId, device: DeviceId, messages: &[OutgoingMessage]) -> Vec<Option<Reject>> {
+        let Some(row) = self.room(room) else { return vec![Some(room_not_found(room)); messages.len()] };
+        let group = self.group_row();
+        let mut keys = KeyUses::default();
+        messages
+            .iter()
+            .map(|message| admit(&self.rows, &group, (room, &row), device, &mut keys, message).err())
+            .collect()
+    }
+}
+
+/// Checks the size and the seal of a message, and returns the seal in an encrypted room.
+fn admit<R: Rows>(
+    rows: &R,
+    group: &GroupRow,
+    (id, room): (RoomId, &RoomRow),
+    device: DeviceId,
+    keys: &mut KeyUses,
+    message: &OutgoingMessage,
+) -> Result<Option<SealedBody>, Reject> {
+    if let Some(reject) = too_large(message, body_bytes_max(group, room, message)) {
+        return Err(reject);
+    }
+    let sealed = sealed_with(room, message)?;
+    if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
+        require(keys.are_stored(rows, group, (id, room), device, sealed), epoch_stale)?;
+    }
+    Ok(sealed)
 }
 
 /// The reject for a message to an ephemeral room. Nodes deliver those directly; a node that proposes one is
@@ -279,14 +322,14 @@ fn load_or_open<R: Rows>(
 }
 
 /// Rebuilds an earlier refusal from its code. Its text depends on nothing that may have changed since.
-fn refused(code: &str, ids: &Ids, message: &OutgoingMessage) -> Reject {
+fn refused(code: &str, ids: &Ids, message: &OutgoingMessage, body_max: usize) -> Reject {
     let before = || Reject { code: code.into(), message: "refused before".into(), ..Reject::default() };
     match code.parse() {
         Ok(ErrorCode::RoomNotFound) => room_not_found(ids.room),
         Ok(ErrorCode::Forbidden) => readers_only_read(ids),
         Ok(ErrorCode::NotEncrypted) => not_encrypted(),
         Ok(ErrorCode::EpochStale) => epoch_stale(),
-        Ok(ErrorCode::Invalid) => bad_size(message).unwrap_or_else(before),
+        Ok(ErrorCode::Invalid) => too_large(message, body_max).unwrap_or_else(before),
         _ => before(),
     }
 }
@@ -308,13 +351,23 @@ fn out_of_order(number: u64, next: u64) -> Reject {
 /// Checks the sizes of a message against the limits. Depends on the message alone, so that a retry gets the
 /// same answer.
 pub fn bad_size(message: &OutgoingMessage) -> Option<Reject> {
+    too_large(message, BODY_BYTES_MAX)
+}
+
+/// The largest body of a message in this room, its seal included.
+fn body_bytes_max(group: &GroupRow, room: &RoomRow, message: &OutgoingMessage) -> usize {
+    let is_sealed = !message.part && room.policy.is_some_and(|policy| policy.encrypt);
+    if is_sealed && group.feature_level >= KEYRINGS_LEVEL { BODY_BYTES_MAX + SEAL_BYTES_MAX } else { BODY_BYTES_MAX }
+}
+
+fn too_large(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
     let headers = &message.headers;
     let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let too_many = |what: &str, found: usize, most: usize| {
         (found > most)
             .then(|| invalid(format!("message: found {found} {what}, at most {most} are allowed; make it smaller")))
     };
-    too_many("bytes of body", message.body.len(), BODY_BYTES_MAX)
+    too_many("bytes of body", message.body.len(), body_max)
         .or_else(|| too_many("headers", headers.len(), HEADERS_MAX))
         .or_else(|| headers.iter().enumerate().find_map(|(at, header)| bad_header(at, header)))
         .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))

@@ -30,5 +30,9 @@ pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     if !mutants::is(mutants::KEYS_SURVIVE_RESTORE) {
         step.group.recoveries += 1;
     }
+    if step.knows_keyrings() {
+        // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.
+        step.group.recovered_ms = step.now();
+    }
     Ok(done())
 }

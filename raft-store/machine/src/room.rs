@@ -5,7 +5,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::log::{RoomCreate, RoomReply, RosterAppend, RosterReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{MemberRow, RoomRow, RosterRow};
-use unibus_proto::v1::{ActorProof, Reject, RoomRole, RosterEntry, Signed, delivery};
+use unibus_proto::v1::{ActorProof, Reject, RoomRole, RosterEntry, RosterEvent, Signed, delivery};
 
 use crate::closing;
 use crate::event::Event;
@@ -36,12 +36,18 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
     let mut row = new_room(&creation, step.now());
     // An older node that proposed the event does not know the wish, and neither do its replicas.
     row.until_acked = creation.until_acked && create.until_acked;
+    row.keyrings = keyrings_of(step, &event).unwrap_or_default();
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
     let sequence = append_event(step, room, &mut row, 0, event, actor);
     put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
     put(step, room, row);
     Ok(answer(room, true))
+}
+
+/// The choice of an event between keyrings and letters, if it makes one and this shard follows it.
+fn keyrings_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
+    event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.knows_keyrings())
 }
 
 fn first_event_hash<R: Rows>(rows: &R, room: RoomId) -> Option<[u8; 32]> {
@@ -86,6 +92,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     row.roster_height = height;
     row.roster_hash = hash.to_vec().into();
+    let keyrings = keyrings_of(step, &event);
     let sequence = append_event(step, room, &mut row, height, event, actor);
     match effect {
         RosterEffect::Add { user, role, fingerprint } => {
@@ -107,6 +114,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
         RosterEffect::Policy { policy, until_acked } => {
             row.policy = Some(policy);
             row.until_acked = until_acked.unwrap_or(row.until_acked);
+            row.keyrings = keyrings.unwrap_or(row.keyrings);
             row.epoch += 1;
         }
         RosterEffect::Close => closing::close(step, room, &mut row),

@@ -5,6 +5,7 @@ use unibus_proto::log;
 use unibus_proto::row::GroupRow;
 
 use crate::apply::Machine;
+use crate::cluster::KEYRINGS_LEVEL;
 use crate::event::{Applied, Event};
 use crate::key::Key;
 use crate::rows::{self, Rows};
@@ -49,6 +50,11 @@ impl<'a, R: Rows> Step<'a, R> {
     /// Log time of this entry, in ms.
     pub(crate) fn now(&self) -> u64 {
         self.group.at_ms
+    }
+
+    /// True if the rules of keyrings hold in this shard.
+    pub(crate) fn knows_keyrings(&self) -> bool {
+        self.group.feature_level >= KEYRINGS_LEVEL
     }
 
     /// The time by which ages are judged, in ms. This is log time, unless that is in doubt. Then it is the

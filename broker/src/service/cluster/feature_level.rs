@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use unibus_machine::FEATURE_LEVEL;
+use futures::future::try_join_all;
+use unibus_machine::{FEATURE_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PRODUCERS_PER_USER_MAX;
@@ -24,7 +25,8 @@ const PRODUCERS_LEVEL: u32 = 4;
 const KEPT_LEVEL: u32 = 5;
 
 impl<E: Env> Service<E> {
-    /// Raises the cluster's level to the newest one that every node knows. Called on the leader of meta.
+    /// Raises the cluster's level to the newest one that every node knows. Called on the leader of meta, and by
+    /// requests that would otherwise wait for it.
     pub(in crate::service) async fn raise_level(&self) {
         let level = self.shards().feature_level();
         if level >= FEATURE_LEVEL {
@@ -44,6 +46,40 @@ impl<E: Env> Service<E> {
             }
             Err(failure) => tracing::warn!(%failure, "the cluster's feature level could not be raised yet"),
         }
+    }
+
+    /// Records the cluster's level in the shards that lack it, from the level on at which they have one.
+    pub(in crate::service) async fn raise_shards(&self) -> Outcome<()> {
+        let level = self.shards().feature_level();
+        if level < KEYRINGS_LEVEL {
+            return Ok(());
+        }
+        let is_behind = |shard: &GroupId| {
+            self.shards().group(*shard).is_ok_and(|it| it.view(|machine| machine.group_row().feature_level) < level)
+        };
+        let behind = self.shards().ids().filter(|group| !group.is_meta()).filter(is_behind);
+        let raise = |shard| self.shards().propose_and_see(shard, Command::FeatureLevel(FeatureLevel { level }));
+        try_join_all(behind.map(raise)).await.map(drop)
+    }
+
+    /// Returns whether keyrings can be used, after enabling them in all groups if every node supports them. Callers
+    /// fall back to letters otherwise, so that a cluster keeps working during its upgrade.
+    pub(in crate::service) async fn enable_keyrings(&self) -> Outcome<bool> {
+        while self.shards().feature_level() < KEYRINGS_LEVEL {
+            let nodes = self.status().nodes;
+            if known_to_all(&nodes) >= KEYRINGS_LEVEL {
+                self.raise_level().await;
+                self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+            } else if self.inner.started.elapsed() < PATIENCE && nodes.iter().all(may_know_keyrings) {
+                // A node that has just started has not heard from all others yet.
+                sleep::<E>(LOOK).await;
+            } else {
+                self.shards().barrier(GroupId::META).await?;
+                break;
+            }
+        }
+        self.raise_shards().await?;
+        Ok(self.shards().feature_level() >= KEYRINGS_LEVEL)
     }
 
     /// The limit of producers per user for an entry that opens one; 0 if an older node would not read it.
@@ -90,6 +126,10 @@ fn known_to_all(nodes: &[NodeStatus]) -> u32 {
 /// The level of a node; 0 if it is not reachable, and 1 for versions that report none.
 fn knows(node: &NodeStatus) -> u32 {
     if node.reachable { node.feature_level.max(1) } else { 0 }
+}
+
+fn may_know_keyrings(node: &NodeStatus) -> bool {
+    !node.reachable || knows(node) >= KEYRINGS_LEVEL
 }
 
 fn state(node: &NodeStatus) -> String {

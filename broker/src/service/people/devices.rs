@@ -29,8 +29,8 @@ impl<E: Env> Service<E> {
         let mut missing = Vec::new();
         if self.ended_devices(user) != before {
             missing = self.unconfirmed(&[GroupPosition { group: self.shards().of_user(user).0, index }]).await;
-            missing.extend(self.follow_revocation(user).await);
         }
+        missing.extend(self.follow_applied(user).await);
         Ok(PublishDeviceListResponse { version, missing })
     }
 
@@ -46,11 +46,16 @@ impl<E: Env> Service<E> {
         }
         let shard = self.shards().of_user(&user);
         self.shards().barriers([GroupId::META, shard]).await?;
-        let user_key = self.known_user(&user)?.user_key;
-        Ok(self.shards().group(shard)?.view(|machine| GetDeviceListResponse {
+        self.known_devices(&user)
+    }
+
+    /// A user's key and devices, from the local replicas.
+    pub(in crate::service) fn known_devices(&self, user: &Handle) -> Outcome<GetDeviceListResponse> {
+        let user_key = self.known_user(user)?.user_key;
+        Ok(self.shards().group(self.shards().of_user(user))?.view(|machine| GetDeviceListResponse {
             user_key,
-            device_list: machine.devices(&user).and_then(|row| row.device_list),
-            bundles: machine.device_bundles(&user),
+            device_list: machine.devices(user).and_then(|row| row.device_list),
+            bundles: machine.device_bundles(user),
         }))
     }
 

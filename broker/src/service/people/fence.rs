@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use unibus_machine::KEYRINGS_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::LEASE;
 use unibus_proto::log::{AccessChanged, AccessSettled, proposal::Command};
@@ -56,8 +57,10 @@ impl<E: Env> Service<E> {
 
     async fn tell(&self, shard: GroupId, principal: &Principal, known: &AccessRow) -> Result<GroupPosition, String> {
         let AccessRow { version, status, role, key_fingerprint, grants, user_key } = known.clone();
+        let is_home = self.shards().feature_level() >= KEYRINGS_LEVEL
+            && matches!(principal, Principal::User(user) if self.shards().of_user(user) == shard);
         let principal = principal.to_string();
-        let changed = AccessChanged { principal, version, status, role, key_fingerprint, grants, user_key };
+        let changed = AccessChanged { principal, version, status, role, key_fingerprint, grants, user_key, is_home };
         match self.shards().propose(shard, Command::AccessChanged(changed)).await {
             Ok((index, _)) => Ok(GroupPosition { group: shard.0, index }),
             Err(failure) => Err(format!(

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use unibus_machine::KEYRINGS_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::DEVICES_PER_REQUEST_MAX;
@@ -39,10 +40,17 @@ impl<E: Env> Service<E> {
         for signed in request.one_time_keys.iter().chain(&request.fallback_key) {
             signed.verify::<OneTimeKey>(cluster, &[&bundle.ed25519_key])?;
         }
-        let PublishKeysRequest { one_time_keys, fallback_key, replace } = request;
-        let publish = KeysPublish { device: Some(name(user, device)), one_time_keys, fallback_key, replace };
-        match self.shards().propose(self.shards().of_user(user), Command::KeysPublish(publish)).await? {
-            (_, Reply::Keys(reply)) => Ok(reply),
+        let PublishKeysRequest { one_time_keys, fallback_key, replace, reads_keyrings } = request;
+        let reads_keyrings = reads_keyrings && self.enable_keyrings().await?;
+        let device = Some(name(user, device));
+        let publish = KeysPublish { device, one_time_keys, fallback_key, replace, reads_keyrings };
+        match self.shards().propose_and_see(self.shards().of_user(user), Command::KeysPublish(publish)).await? {
+            (_, Reply::Keys(reply)) if reads_keyrings => Ok(reply),
+            (_, Reply::Keys(reply)) => {
+                // Writers must learn that this device needs letters. The leader of meta completes what is missing.
+                self.follow_applied(user).await;
+                Ok(reply)
+            }
             (_, other) => Err(unexpected("publish keys", &other)),
         }
     }
@@ -176,6 +184,9 @@ impl<E: Env> Service<E> {
     pub async fn put_backup(&self, caller: &Caller, request: PutBackupRequest) -> Outcome<PutBackupResponse> {
         let (user, _) = caller.user()?;
         let PutBackupRequest { version, keys } = request;
+        if keys.iter().any(|key| key.is_keyring) {
+            self.needs_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
+        }
         let put = Command::BackupPut(BackupPut { user: user.to_string(), version, keys });
         self.shards().propose(self.shards().of_user(user), put).await?;
         Ok(PutBackupResponse {})
@@ -184,7 +195,7 @@ impl<E: Env> Service<E> {
     /// The caller's backup, and a page of its keys.
     pub async fn read_backup(&self, caller: &Caller, request: ReadBackupRequest) -> Outcome<ReadBackupResponse> {
         let (user, _) = caller.user()?;
-        let after = match &request.after[..] {
+        let mut after = match &request.after[..] {
             [] => None,
             session => Some(session.try_into().map_err(|_| {
                 Failure::invalid(format!("after: found {} bytes, expected a session id of 32 bytes", session.len()))
@@ -194,7 +205,15 @@ impl<E: Env> Service<E> {
         self.shards().barrier(shard).await?;
         let found = self.shards().group(shard)?.view(|machine| {
             let backup = machine.key_backup(user)?;
-            let page = machine.backed_up_keys(user, backup.version, after);
+            // An empty page ends the backup, so pages that hold only unwanted keyrings are skipped.
+            let page = loop {
+                let mut page = machine.backed_up_keys(user, backup.version, after);
+                after = page.last().and_then(|key| key.session_id[..].try_into().ok());
+                page.retain(|key| request.with_keyrings || !key.is_keyring);
+                if !page.is_empty() || after.is_none() {
+                    break page;
+                }
+            };
             Some(ReadBackupResponse { backup: backup.backup, keys: backup.keys, page })
         });
         Ok(found.unwrap_or_default())

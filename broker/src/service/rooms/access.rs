@@ -4,7 +4,7 @@
 use std::pin::pin;
 
 use futures::future::maybe_done;
-use unibus_machine::RoomAccess;
+use unibus_machine::{RoomAccess, uses_keyrings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::principal::Principal;
@@ -222,6 +222,7 @@ impl<E: Env> Service<E> {
             own_role: access.may.role().into(),
             leader: leader.map_or(0, |leader| leader.0),
             until_acked: row.until_acked,
+            keyrings: uses_keyrings(&access.row),
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Publishing to ephemeral rooms: decided on this node, under the leases of all groups involved, and sent at once.
 
 use prost::Message;
-use unibus_machine::{bad_size, is_ephemeral, sealed_with};
+use unibus_machine::is_ephemeral;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::ChunkWriter;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
-    Accepted, Delivery, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, StoredMessage, delivery,
+    Accepted, Delivery, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, StoredMessage,
+    delivery,
 };
 use unibus_raft_store::env::Env;
 
@@ -27,12 +28,12 @@ impl<E: Env> Service<E> {
         self.inner.ephemeral.obtain(found.shard, user).await?;
         // The earlier checks of user, device and membership may be older than the leases.
         self.reauthenticate_stream(caller).await?;
-        let access = self.sealable(caller, found.room, &request.messages).await?;
+        let (access, refusals) = self.sealable(caller, found.room, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
         let mut writer = Writer { room: access.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
         let mut outcomes = Vec::new();
-        for (number, message) in (request.first_number..).zip(request.messages) {
-            if let Some(reject) = bad_size(&message).or_else(|| sealed_with(&access.row, &message).err()) {
+        for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
+            if let Some(reject) = refusal {
                 outcomes.push(PublishOutcome { first_number: number, count: 1, outcome: Some(Became::Reject(reject)) });
                 continue;
             }
@@ -55,18 +56,24 @@ impl<E: Env> Service<E> {
         Ok(PublishResponse { request: tag, outcomes, time_ms, ..PublishResponse::default() })
     }
 
-    /// The room, once this node has the state of its members that the sender sealed for: the node may be behind the
-    /// sender.
-    async fn sealable(&self, caller: &Caller, room: RoomId, messages: &[OutgoingMessage]) -> Outcome<Access> {
+    /// The room and the refusal of each message, once this node has the state of the members and the keyring that the
+    /// sender sealed for: the node may be behind the sender.
+    async fn sealable(
+        &self,
+        caller: &Caller,
+        room: RoomId,
+        messages: &[OutgoingMessage],
+    ) -> Outcome<(Access, Vec<Option<Reject>>)> {
+        let (_, device) = caller.user()?;
         let access = self.publishable(caller, room).await?;
-        let is_stale = |message| {
-            sealed_with(&access.row, message).is_err_and(|reject| reject.error_code() == ErrorCode::EpochStale)
-        };
-        if !messages.iter().any(is_stale) {
-            return Ok(access);
+        let replica = self.shards().group(access.shard)?;
+        let refusals = replica.view(|machine| machine.refusals(room, device, messages));
+        if !refusals.iter().flatten().any(|reject| reject.error_code() == ErrorCode::EpochStale) {
+            return Ok((access, refusals));
         }
         self.shards().barrier(access.shard).await?;
-        self.publishable(caller, room).await
+        let access = self.publishable(caller, room).await?;
+        Ok((access, replica.view(|machine| machine.refusals(room, device, messages))))
     }
 
     /// Number of nodes that know which ephemeral rooms the subscribers of this one listen to.

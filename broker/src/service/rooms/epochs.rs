@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
+use unibus_machine::uses_keyrings;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::EPOCH_BUMPS_MAX;
 use unibus_proto::log::{EpochBumps, RevocationSettled, proposal::Command};
@@ -21,16 +22,19 @@ impl<E: Env> Service<E> {
         let home = self.shards().of_user(user);
         let pending = async {
             self.shards().barrier(home).await?;
-            Ok(self.shards().group(home)?.view(|machine| machine.revocation(user)))
+            Ok(self
+                .shards()
+                .group(home)?
+                .view(|machine| Some((machine.revocation(user)?, machine.concerns_only_keyrings(user)))))
         };
-        let revocation = match pending.await {
+        let (revocation, only_keyrings) = match pending.await {
             Ok(Some(revocation)) => revocation,
             Ok(None) => return Vec::new(),
             Err(failure) => return vec![later(home, &failure)],
         };
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let followed = shards.map(async |shard| {
-            self.bump_epochs(shard, user, revocation).await.err().map(|failure| later(shard, &failure))
+            self.bump_epochs(shard, user, revocation, only_keyrings).await.err().map(|failure| later(shard, &failure))
         });
         let missing: Vec<String> = join_all(followed).await.into_iter().flatten().collect();
         if missing.is_empty() {
@@ -41,13 +45,24 @@ impl<E: Env> Service<E> {
         missing
     }
 
-    async fn bump_epochs(&self, shard: GroupId, user: &Handle, revocation: u64) -> Outcome<()> {
+    /// Like [`follow_revocation`](Self::follow_revocation), for a change that this node has applied: if it has left no
+    /// mark, no barrier is needed.
+    pub(in crate::service) async fn follow_applied(&self, user: &Handle) -> Vec<String> {
+        let home = self.shards().group(self.shards().of_user(user));
+        let is_pending = home.is_ok_and(|home| home.view(|machine| machine.revocation(user)).is_some());
+        if is_pending { self.follow_revocation(user).await } else { Vec::new() }
+    }
+
+    async fn bump_epochs(&self, shard: GroupId, user: &Handle, revocation: u64, only_keyrings: bool) -> Outcome<()> {
         // After the barrier, all earlier members are known here.
         self.shards().barrier(shard).await?;
         let mut after = None;
         loop {
             let replica = self.shards().group(shard)?;
-            let (rooms, next) = replica.view(|machine| machine.encrypted_rooms_of(user, after, EPOCH_BUMPS_MAX));
+            let (mut rooms, next) = replica.view(|machine| machine.encrypted_rooms_of(user, after, EPOCH_BUMPS_MAX));
+            if only_keyrings {
+                rooms.retain(|room| replica.view(|machine| machine.room(*room)).is_some_and(|row| uses_keyrings(&row)));
+            }
             if !rooms.is_empty() {
                 let room_ids = rooms.iter().map(|room| room.to_bytes()).collect();
                 let bumps = EpochBumps { user: user.to_string(), revocation, room_ids };

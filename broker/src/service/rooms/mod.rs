@@ -7,12 +7,13 @@ pub(super) mod directory;
 mod entry_keys;
 pub(super) mod ephemeral;
 pub(super) mod epochs;
+mod keyrings;
 pub(super) mod messages;
 pub(super) mod quota;
 pub(super) mod subscribe;
 
 use prost::Message;
-use unibus_machine::{RosterCheck, verify_create, verify_roster};
+use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
@@ -29,7 +30,7 @@ use unibus_raft_store::env::Env;
 
 use super::check::unexpected;
 use super::{Caller, Failure, Outcome, Service, check};
-use access::Wanted;
+use access::{Access, Wanted};
 
 /// Most subjects that one call examines; a page may be shorter than requested, and its token continues.
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
@@ -50,6 +51,9 @@ impl<E: Env> Service<E> {
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_actor(caller, &creation.creator, creation.device.id, actor).await?;
         self.needs_known(&creation.policy, creation.until_acked).await?;
+        if event.decode_unverified::<RosterEvent>()?.keyrings() {
+            self.enable_keyrings().await?;
+        }
         let created = self.make_room(creation.room, event, actor).await?;
         let access = self.readable(caller, &Wanted::Id(creation.room)).await?;
         Ok(CreateRoomResponse { room: Some(self.describe(&access)), created })
@@ -139,13 +143,24 @@ impl<E: Env> Service<E> {
             Ok(access) => access,
             Err(failure) => self.removed(caller.user()?.0, &wanted).ok_or(failure)?,
         };
-        let shard = self.shards().group(access.shard)?;
-        let (mut entries, bumps) = shard.view(|machine| {
-            let entries = machine.roster(access.room, request.from_height, size);
-            (entries, machine.epoch_bumps(access.room, request.from_epoch, size))
+        self.roster_page(&access, request.from_height, request.from_epoch, size)
+    }
+
+    /// A page of a room's roster events and epoch bumps, from the local replica.
+    fn roster_page(
+        &self,
+        access: &Access,
+        from_height: u64,
+        from_epoch: u64,
+        size: usize,
+    ) -> Outcome<ReadRosterResponse> {
+        let (mut entries, mut bumps) = self.shards().group(access.shard)?.view(|machine| {
+            (machine.roster(access.room, from_height, size + 1), machine.epoch_bumps(access.room, from_epoch, size + 1))
         });
-        check::cut(&mut entries, size, Message::encoded_len);
-        Ok(ReadRosterResponse { entries, bumps })
+        let has_more_entries = check::cut(&mut entries, size, Message::encoded_len);
+        let has_more_bumps = check::cut(&mut bumps, size, Message::encoded_len);
+        let is_complete = !has_more_entries && !has_more_bumps;
+        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&access.row) })
     }
 
     /// Appends a signed event to the roster.
@@ -176,6 +191,9 @@ impl<E: Env> Service<E> {
         }
         if let Some(policy) = &document.policy {
             self.needs_known(policy, document.until_acked()).await?;
+        }
+        if document.keyrings() {
+            self.enable_keyrings().await?;
         }
         let append = RosterAppend {
             event: Some(event.clone()),

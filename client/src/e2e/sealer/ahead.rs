@@ -1,12 +1,14 @@
-//! InboundSession many messages at a time: nine tenths of the work are signatures, which need no order.
+//! Opens many messages at a time: nine tenths of the work are signatures, which need no order.
 
 use std::collections::BTreeMap;
 use std::thread;
 
+use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::v1::SealedBody;
 
 use super::Sealer;
+use super::reading::session_name;
 use crate::Received;
 use crate::platform::Platform;
 
@@ -20,20 +22,23 @@ impl<P: Platform> Sealer<P> {
     /// messages whose keys are not loaded, and those that do not open, are left to `open`.
     pub async fn open_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) {
         let mut state = self.state.lock().await;
-        let sealed = messages.into_iter().filter_map(|message| SealedBody::decode(message.body.clone()).ok());
-        let sealed: Vec<SealedBody> =
-            sealed.filter(|sealed| state.openings.contains_key(&sealed.session_id[..])).collect();
+        let named = |message: &Received| {
+            let sealed = SealedBody::decode(message.body.clone()).ok()?;
+            Some((session_name(message, &sealed), sealed.ciphertext))
+        };
+        let sealed: Vec<(Vec<u8>, Bytes)> =
+            messages.into_iter().filter_map(named).filter(|(name, _)| state.openings.contains_key(name)).collect();
         let cores = thread::available_parallelism().map_or(1, usize::from).min(CORES_MAX).min(sealed.len() / EACH_MIN);
         if cores < 2 {
             return;
         }
         let openings = &state.openings;
-        let open_part = |part: &[SealedBody]| {
+        let open_part = |part: &[(Vec<u8>, Bytes)]| {
             let mut helpers = BTreeMap::new();
             let mut opened = Vec::with_capacity(part.len());
-            for SealedBody { session_id, ciphertext, .. } in part {
-                let helper = helpers.entry(session_id.clone()).or_insert_with(|| openings[&session_id[..]].helper());
-                opened.extend(helper.open(ciphertext).map(|found| (session_id.to_vec(), found)));
+            for (name, ciphertext) in part {
+                let helper = helpers.entry(name.clone()).or_insert_with(|| openings[name].helper());
+                opened.extend(helper.open(ciphertext).map(|found| (name.clone(), found)));
             }
             opened
         };

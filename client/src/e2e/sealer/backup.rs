@@ -5,9 +5,11 @@ use unibus_proto::signed::SignatureError;
 use unibus_proto::v1::{BackedUpKey, KeyBackup, ReadBackupResponse, Signed};
 
 use super::Sealer;
+use super::giving::Walk;
 use super::reading::keep;
 use crate::e2e::backup::{BackupSlot, RecoveryKey};
-use crate::e2e::inbound::InboundSession;
+use crate::e2e::inbound::{Hex, InboundSession};
+use crate::e2e::keyring::{Keyring, Secret};
 use crate::e2e::store::Records;
 use crate::platform::{Platform, random};
 use crate::{Error, ErrorCode};
@@ -25,6 +27,18 @@ struct Kept {
     missing: Vec<String>,
     /// The reason why the last attempt to add them failed.
     trouble: Option<String>,
+}
+
+/// A keyring that is in a backup.
+#[derive(Serialize, Deserialize)]
+struct KeptKeyring {
+    /// The version of the backup.
+    version: u64,
+    secret: [u8; 32],
+}
+
+fn keyring_place(id: &[u8]) -> String {
+    format!("keyring/{}", Hex(id))
 }
 
 /// Sealed keys for one request to a backup, with the names of their records.
@@ -74,12 +88,29 @@ pub(super) fn note<P: Platform>(records: &mut Records<'_, P>, place: &str) -> Re
     Ok(())
 }
 
+fn is_backed_up<P: Platform>(records: &Records<'_, P>, keyring: &Keyring, version: u64) -> Result<bool, Error> {
+    Ok(records.get::<KeptKeyring>(&keyring_place(&keyring.id()))?.is_some_and(|kept| kept.version == version))
+}
+
+/// Saves the secret of a restored keyring, and returns whether the store lacked it.
+fn keep_keyring<P: Platform>(
+    records: &mut Records<'_, P>,
+    sealed: &BackedUpKey,
+    version: u64,
+    secret: &Secret,
+) -> Result<bool, Error> {
+    let place = keyring_place(&sealed.session_id);
+    let is_new = records.get::<KeptKeyring>(&place)?.is_none();
+    records.put(&place, &KeptKeyring { version, secret: **secret });
+    Ok(is_new)
+}
+
 impl<P: Platform> Sealer<P> {
     /// The user's backup with its first page, verified by the user's signature, and whether that was made with an
     /// earlier key of the user. Such a backup opens with its recovery key like any other, but nothing is added to it,
     /// as somebody else may hold that key.
     async fn signed_backup(&self) -> Result<Option<(KeyBackup, ReadBackupResponse, bool)>, Error> {
-        let answer = self.client.read_backup(&[]).await?;
+        let answer = self.client.backup_page(&[], true).await?;
         let Some(signed) = &answer.backup else { return Ok(None) };
         let identity = self.client.identity();
         let planted = |error: SignatureError| {
@@ -105,11 +136,12 @@ impl<P: Platform> Sealer<P> {
         let Some((backup, answer, of_earlier_key)) = self.signed_backup().await? else { return Ok(None) };
         let kept = self.read(|records| records.get::<Kept>(RECORD)).await?;
         let kept = kept.filter(|kept| kept.version == backup.version);
+        let keyrings = if kept.is_some() { self.missing_keyrings(backup.version).await?.len() } else { 0 };
         Ok(Some(BackupStatus {
             version: backup.version,
             created_ms: backup.created_ms,
             keys: answer.keys,
-            missing: kept.as_ref().map(|kept| kept.missing.len()),
+            missing: kept.as_ref().map(|kept| kept.missing.len() + keyrings),
             trouble: kept.and_then(|kept| kept.trouble),
             of_earlier_key,
         }))
@@ -120,6 +152,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn begin_backup(&self) -> Result<RecoveryKey, Error> {
         let identity = self.client.identity();
         let signer = self.client.user_signer()?;
+        self.store().await?.check_lasting()?;
         let version = self.signed_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
         let platform = &self.client.core.platform;
         let key = RecoveryKey::generate(platform);
@@ -137,7 +170,73 @@ impl<P: Platform> Sealer<P> {
             Ok(())
         })
         .await?;
-        self.back_up().await
+        self.update_backup().await
+    }
+
+    /// Adds all keys that this device can open to the backup, if it has begun or restored one. Otherwise a keyring is
+    /// added only when a message under it is read or published.
+    pub async fn update_backup(&self) -> Result<(), Error> {
+        self.back_up().await?;
+        let Some(kept) = self.read(|records| records.get::<Kept>(RECORD)).await? else { return Ok(()) };
+        for part in self.missing_keyrings(kept.version).await?.chunks(TOGETHER) {
+            self.put_keyrings(&kept, part.iter().collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// The keyrings that this device can open and has not put into a backup.
+    async fn missing_keyrings(&self, version: u64) -> Result<Vec<Keyring>, Error> {
+        let mut missing = Vec::new();
+        for room in self.client.list_rooms(None).await? {
+            let Some((id, _)) = self.room_with_keyrings(&room).await? else { continue };
+            let mut walk = Walk::new(id);
+            while let Some(keyrings) = self.next_keyrings(&mut walk).await? {
+                self.read(|records| {
+                    for keyring in keyrings {
+                        missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
+                    }
+                    Ok(())
+                })
+                .await?;
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Adds a keyring to the backup, if there is one. A failure is no error for the caller: [`backup`](Self::backup)
+    /// counts the keyring as missing.
+    pub(super) async fn back_up_keyring(&self, keyring: &Keyring) {
+        let lacking = |records: &Records<'_, P>| match records.get::<Kept>(RECORD)? {
+            Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
+            _ => Ok(None),
+        };
+        let Ok(Some(kept)) = self.read(lacking).await else { return };
+        if let Err(error) = self.briefly(self.put_keyrings(&kept, vec![keyring])).await {
+            tracing::debug!(code = %error.code, "a keyring is backed up later");
+        }
+    }
+
+    async fn put_keyrings(&self, kept: &Kept, keyrings: Vec<&Keyring>) -> Result<(), Error> {
+        let version = kept.version;
+        let seal = |keyring: &&Keyring| {
+            let of = BackupSlot { user: &self.client.identity().handle, version, session_id: &keyring.id() };
+            kept.key.seal_keyring(of, keyring, random(&self.client.core.platform))
+        };
+        let keys = keyrings.iter().map(seal).collect();
+        self.client.put_backup(version, keys).await?;
+        self.change(|records| {
+            for keyring in keyrings {
+                records.put(&keyring_place(&keyring.id()), &KeptKeyring { version, secret: *keyring.secret });
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// The secret of a keyring that was restored from a backup.
+    pub(super) async fn restored_secret(&self, id: &[u8; 32]) -> Result<Option<Secret>, Error> {
+        let kept: Option<KeptKeyring> = self.read(|records| records.get(&keyring_place(id))).await?;
+        Ok(kept.map(|kept| kept.secret.into()))
     }
 
     /// Adds missing keys to the backup. A failure to do so is no error for the caller: [`backup`](Self::backup)
@@ -191,13 +290,21 @@ impl<P: Platform> Sealer<P> {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
+        self.store().await?.check_lasting()?;
         let mut restored = Restored { of_earlier_key, ..Restored::default() };
         while let Some(last) = answer.page.last().map(|key| key.session_id.clone()) {
             self.change(|records| {
                 for sealed in &answer.page {
-                    let opened = key.open(handle, backup.version, sealed);
-                    let is_new = opened.map(|opening| keep(records, &sealed.session_id, opening)).transpose()?;
-                    let count = match is_new {
+                    let version = backup.version;
+                    let is_new = match sealed.is_keyring {
+                        true => key
+                            .open_keyring(handle, version, sealed)
+                            .map(|it| keep_keyring(records, sealed, version, &it)),
+                        false => {
+                            key.open(handle, version, sealed).map(|opening| keep(records, &sealed.session_id, opening))
+                        }
+                    };
+                    let count = match is_new.transpose()? {
                         None => &mut restored.refused,
                         Some(true) => &mut restored.new,
                         Some(false) => &mut restored.known,
@@ -207,7 +314,7 @@ impl<P: Platform> Sealer<P> {
                 Ok(())
             })
             .await?;
-            answer = self.client.read_backup(&last).await?;
+            answer = self.client.backup_page(&last, true).await?;
         }
         // Sessions that are already open may now reach further back.
         self.flush().await?;
@@ -215,6 +322,7 @@ impl<P: Platform> Sealer<P> {
             let mut state = self.state.lock().await;
             state.openings.clear();
             state.absent.clear();
+            state.tickets = Default::default();
             state.passed.clear();
         }
         if !of_earlier_key {

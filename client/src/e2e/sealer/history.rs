@@ -9,7 +9,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
 
 use super::reading::keep;
-use super::{Sealer, backup};
+use super::{Purpose, Sealer, State, backup};
 use crate::e2e::inbound::{Hex, InboundSession};
 use crate::e2e::olm::Olm;
 use crate::e2e::roster::Roster;
@@ -25,7 +25,7 @@ const BYTES_MAX: u64 = 1 << 30;
 /// Counts of what a member was given of a room's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GivenHistory {
-    /// Number of keys. Each opens the messages that one device sealed in one session.
+    /// Number of keys. Each opens the messages that one device sealed in one session, or under one keyring.
     pub keys: usize,
     /// Number of devices that were given them.
     pub devices: usize,
@@ -69,20 +69,63 @@ impl<P: Platform> Sealer<P> {
     /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
     /// device has them. `None` if the room does not share its history.
     pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
-        let Some(room) = self.resolve(subject).await? else { return Ok(None) };
+        self.share(subject, user, None).await
+    }
+
+    /// Like [`share_history`](Self::share_history), and also gives the member the keyrings of their own membership, which
+    /// repairs devices that lack them. With `earlier_key` that includes the time before their user key was replaced: make
+    /// sure first that the new key is really theirs. `None` if the room neither shares its history nor has keyrings.
+    pub async fn share_with_member(
+        &self,
+        subject: &Subject,
+        user: &Handle,
+        earlier_key: bool,
+    ) -> Result<Option<GivenHistory>, Error> {
+        self.share(subject, user, Some(earlier_key)).await
+    }
+
+    /// Shares the history, and the keyrings of the membership if `earlier_key` is set.
+    async fn share(
+        &self,
+        subject: &Subject,
+        user: &Handle,
+        earlier_key: Option<bool>,
+    ) -> Result<Option<GivenHistory>, Error> {
+        let found = self.client.room(subject).await?;
         let mut state = self.state.lock().await;
+        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(None) };
         self.read_roster(&mut state, room).await?;
-        if !state.rosters[&room].policy().share_history {
+        let roster = &state.rosters[&room];
+        let shares = roster.policy().share_history;
+        let has_keyrings = roster.may_have_keyrings();
+        if !(shares || has_keyrings && earlier_key.is_some()) {
             return Ok(None);
         }
-        while self.read_letters(&mut state).await? {}
+
+        let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
+        let keeps_sessions = self.is_lasting().await? && self.read(|records| has_sessions(records, room)).await?;
+        if shares && (!roster.uses_keyrings() || keeps_sessions) {
+            given = self.share_sessions(&mut state, room, user).await?;
+        }
+        if has_keyrings {
+            let (keyrings, readers) = self.give_to_member(&mut state, room, user, earlier_key == Some(true)).await?;
+            given.keys += keyrings;
+            given.devices = given.devices.max(if keyrings > 0 { readers } else { 0 });
+        }
+        Ok(Some(given))
+    }
+
+    /// Sends a member's devices the keys that this device has received in letters.
+    async fn share_sessions(&self, state: &mut State, room: RoomId, user: &Handle) -> Result<GivenHistory, Error> {
+        self.get_ready(state).await?;
+        while self.read_letters(state).await? {}
         let own = self.client.identity().device_id();
-        let mut devices = self.member_devices(&state, room, user.as_str()).await?;
+        let mut devices = self.member_devices(state, room, user.as_str()).await?;
         devices.retain(|to| to.device != own);
         let keys = self.read(|records| shared_keys(records, room, &state.rosters[&room])).await?;
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
-            return Ok(Some(given));
+            return Ok(given);
         }
         let mut blob = self.client.write_blob(room, "history").await?;
         blob.write(&keys.encode_to_vec()).await?;
@@ -98,7 +141,7 @@ impl<P: Platform> Sealer<P> {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Some(given))
+        Ok(given)
     }
 
     /// Fetches the announced histories. One that cannot be fetched now is tried again with the next letters.
@@ -161,6 +204,16 @@ fn shared_keys<P: Platform>(records: &Records<'_, P>, room: RoomId, roster: &Ros
         keys.keys.extend(proof.map(|proof| with_key(message(&proof), opening.exported())));
     }
     Ok(keys)
+}
+
+/// Returns whether the store has a session of a room.
+fn has_sessions<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<bool, Error> {
+    for place in records.names(InboundSession::PLACES)? {
+        if records.get::<InboundSession>(&place)?.is_some_and(|opening| opening.is_of(room)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn with_key(mut proof: SharedKey, exported: Bytes) -> SharedKey {

@@ -2,9 +2,8 @@
 //! and the signatures that were checked.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -12,55 +11,88 @@ use tokio::sync::Mutex;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1;
 
-use super::Refusal;
 use super::inbound::InboundSession;
 use super::roster::Roster;
-use super::store::{Records, Store};
+use super::store::{KeyStore, Records, Store};
+use super::{Refusal, Trust};
 use crate::platform::Platform;
-use crate::{Client, Error, ErrorCode, RosterChange, Situation};
+use crate::{Client, Error, ErrorCode, RosterChange};
 
 mod ahead;
+mod audience;
 mod backup;
+mod giving;
 mod history;
+mod lane;
 mod people;
+mod pins;
 mod publishing;
 mod questions;
 mod reading;
 mod recipients;
 mod rosters;
 mod sharing;
+mod tickets;
 mod upkeep;
+mod writer;
 
+use audience::Audience;
 use publishing::Checked;
 use reading::Absent;
+use tickets::Tickets;
+use writer::Writer;
 
 pub use backup::{BackupStatus, Restored};
+pub use giving::SharedKeyrings;
 pub use history::GivenHistory;
 pub use reading::Opened;
 pub use rosters::RestoredRoster;
 
-/// Seals and opens messages for one device. Several sealers of a device take turns, also across programs.
+/// Seals and opens messages for one device. Any number of sealers of a device may run at once, also across programs.
 pub struct Sealer<P: Platform> {
     client: Client<P>,
-    dir: PathBuf,
+    shared: Arc<Shared>,
+    state: Arc<Mutex<State>>,
+}
+
+/// The part of a sealer that its [forks](Sealer::fork) share.
+struct Shared {
+    keys: KeyStore,
+    trust: Trust,
     store: OnceLock<Store>,
-    /// Time, by a node's clock, at which all letters were known to be read.
-    letters_read_ms: AtomicU64,
-    state: Mutex<State>,
+    /// The stored keyring with which this device writes in each room.
+    writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<Writer>>>,
+}
+
+/// The reason why a room is looked up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Read,
+    Publish,
 }
 
 #[derive(Default)]
 struct State {
+    /// Nodes have one-time keys of this store.
     is_ready: bool,
+    /// This store has offered its one-time keys, unless another store of the device has published some.
+    has_offered: bool,
+    /// Time, by a node's clock, at which all letters were known to be read.
+    letters_read_ms: u64,
     /// Subjects of encrypted rooms, with the room that each stood for when it was first seen.
     rooms: BTreeMap<String, RoomId>,
     /// Rosters that agree with what this device saw before.
     rosters: BTreeMap<RoomId, Roster>,
     /// The anchor of each roster when this program last compared it with the store.
     anchors: BTreeMap<RoomId, [u8; 32]>,
+    /// The audience that came with the lookup of a room, until the first message needs it.
+    audience: Option<Audience>,
     checked: BTreeMap<RoomId, Checked>,
+    /// Inbound sessions, by [`reading::session_name`].
     openings: BTreeMap<Vec<u8>, InboundSession>,
+    tickets: Tickets,
     /// The range of places that was read of each room without a gap: the first and the last.
     passed: BTreeMap<RoomId, (u64, u64)>,
     /// The last message that this program sealed for each room: its session and its index.
@@ -84,13 +116,38 @@ struct State {
 impl<P: Platform> Sealer<P> {
     /// Creates a sealer that keeps its sessions in `dir`. Nothing is sent or written yet.
     pub fn new(client: Client<P>, dir: &Path) -> Self {
-        Self {
-            client,
-            dir: dir.to_owned(),
-            store: OnceLock::new(),
-            letters_read_ms: AtomicU64::default(),
-            state: Mutex::default(),
-        }
+        Self::with_store(client, KeyStore::in_dir(dir))
+    }
+
+    /// Creates a sealer with a key store. Nothing is sent or written yet.
+    pub fn with_store(client: Client<P>, keys: KeyStore) -> Self {
+        Self::of(client, keys, Trust::default())
+    }
+
+    /// Makes the sealer refuse rooms and users that contradict a trust file.
+    pub fn trusting(self, trust: Trust) -> Self {
+        Self::of(self.client, self.shared.keys.clone(), trust)
+    }
+
+    /// Makes the sealer use another key store.
+    pub(crate) fn keeping(self, keys: KeyStore) -> Self {
+        Self::of(self.client, keys, self.shared.trust.clone())
+    }
+
+    fn of(client: Client<P>, keys: KeyStore, trust: Trust) -> Self {
+        let shared = Shared { keys, trust, store: OnceLock::new(), writers: parking_lot::Mutex::default() };
+        Self { client, shared: Arc::new(shared), state: Arc::default() }
+    }
+
+    /// A sealer for another reader or publisher of this program. It shares the key store and the keyrings for writing,
+    /// but remembers on its own which messages it has seen.
+    pub fn fork(&self) -> Self {
+        Self { client: self.client.clone(), shared: self.shared.clone(), state: Arc::default() }
+    }
+
+    /// The client whose device this is.
+    pub(super) fn client(&self) -> &Client<P> {
+        &self.client
     }
 
     /// This device's store for the cluster, whose id is known once a user has signed in.
@@ -98,8 +155,14 @@ impl<P: Platform> Sealer<P> {
         if self.client.cluster_id() == ClusterId::default() {
             self.client.who_am_i().await?;
         }
-        let dir = || self.dir.join(self.client.cluster_id().to_string());
-        Ok(self.store.get_or_init(|| Store::new(self.client.identity(), &dir())))
+        let cluster = self.client.cluster_id();
+        self.shared.trust.check_cluster(cluster)?;
+        Ok(self.shared.store.get_or_init(|| self.shared.keys.of(self.client.identity(), cluster)))
+    }
+
+    /// Returns whether the key store outlives this program. Without such a store, the program reads no letters.
+    pub async fn is_lasting(&self) -> Result<bool, Error> {
+        Ok(self.store().await?.check_lasting().is_ok())
     }
 
     /// See [`Store::read`].
@@ -124,111 +187,60 @@ impl<P: Platform> Sealer<P> {
     /// The room of a subject, if it is encrypted. A subject that stood for an encrypted room before must stand for
     /// the same one: otherwise a node could redirect secrets to another room.
     pub async fn resolve(&self, subject: &Subject) -> Result<Option<RoomId>, Error> {
-        self.resolve_as(subject, &self.client.room(subject).await?).await
+        self.resolve_for(subject, &self.client.room(subject).await?, Purpose::Read).await
     }
 
     /// Like [`resolve`](Self::resolve), for the room that a node has just named for the subject.
-    pub(crate) async fn resolve_as(
+    pub(super) async fn resolve_for(
         &self,
         subject: &Subject,
-        room: &unibus_proto::v1::Room,
+        room: &v1::Room,
+        purpose: Purpose,
+    ) -> Result<Option<RoomId>, Error> {
+        let mut state = self.state.lock().await;
+        let Some(id) = self.verify_room(&mut state, subject, room, purpose).await? else { return Ok(None) };
+        if !state.rosters[&id].uses_keyrings() {
+            self.get_ready(&mut state).await?;
+        } else if purpose == Purpose::Read {
+            self.offer_gently(&mut state).await?;
+        }
+        Ok(Some(id))
+    }
+
+    /// Checks a room that a node has named for a subject, and returns its id if it is encrypted.
+    async fn verify_room(
+        &self,
+        state: &mut State,
+        subject: &Subject,
+        room: &v1::Room,
+        purpose: Purpose,
     ) -> Result<Option<RoomId>, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
-        let mut state = self.state.lock().await;
-        if !is_encrypted && !self.store().await?.exists() {
-            return Ok(None);
-        }
         if is_encrypted && !state.rosters.contains_key(&id) {
-            self.read_roster(&mut state, id).await?;
-        }
-        self.pin(&mut state, subject, id, is_encrypted).await?;
-        if !is_encrypted {
-            return Ok(None);
-        }
-        self.get_ready(&mut state).await?;
-        Ok(Some(id))
-    }
-
-    /// Checks that a subject that once stood for an encrypted room still stands for the same one, unless an admin has
-    /// signed that this room is removed.
-    async fn pin(&self, state: &mut State, subject: &Subject, id: RoomId, is_encrypted: bool) -> Result<(), Error> {
-        let place = room_place(subject.as_str());
-        let mut known: Option<String> = match state.rooms.get(subject.as_str()) {
-            Some(known) => Some(known.to_string()),
-            None => self.read(|records| records.get(&place)).await?,
-        };
-        if let Some(other) = known.as_ref().and_then(|known| known.parse().ok()).filter(|known| *known != id)
-            && self.let_go(state, subject.as_str(), other).await?
-        {
-            known = None;
-        }
-        match known {
-            Some(known) if known != id.to_string() || !is_encrypted => {
-                let message = format!(
-                    "{subject}: when this device last used this subject, it was the encrypted room {known}, but a \
-                     node now reports it as {} room {id}. The node shows no signature of an admin who removed the \
-                     original room, so it may be trying to redirect your messages; nothing was sent. Tell the \
-                     cluster's admins",
-                    if is_encrypted { "the encrypted" } else { "the plaintext" }
-                );
-                return Err(Error::new(ErrorCode::Corrupt, message));
+            // The audience brings the roster along, which saves a new publisher a round trip.
+            match room.keyrings && purpose == Purpose::Publish {
+                true => state.audience = Some(self.read_audience(state, id).await?),
+                false => self.read_roster(state, id).await?,
             }
-            _ if is_encrypted && state.rosters[&id].subject() != subject.as_str() => {
-                let signed = state.rosters[&id].subject();
-                let message = format!(
-                    "{subject}: a node reports that this subject belongs to room {id}, but that room was created as \
-                     {signed:?}. The node may be trying to redirect your messages, so nothing was sent; tell the \
-                     cluster's admins"
-                );
-                return Err(Error::new(ErrorCode::Corrupt, message));
-            }
-            None if is_encrypted => self.put(&place, &id.to_string()).await?,
-            _ => {}
         }
-        if is_encrypted {
-            state.rooms.insert(subject.to_string(), id);
-        }
-        Ok(())
-    }
-
-    /// Forgets that a subject stands for an encrypted room if an admin has signed that the room is removed, and
-    /// returns whether that is so. A node cannot claim it: the event must continue the roster that began with the
-    /// creation that this device saw.
-    async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<bool, Error> {
-        match self.read_roster(state, room).await {
-            Err(error) if error.is_transient() || error.situation == Situation::KeyStore => return Err(error),
-            // Not found, or not a valid roster: no proof.
-            Err(_) => return Ok(false),
-            Ok(()) => {}
-        }
-        if !state.rosters.get(&room).is_some_and(Roster::is_closed) {
-            return Ok(false);
-        }
-        self.change(|records| {
-            records.remove(&room_place(subject));
-            rosters::forget(records, room);
-            Ok(())
-        })
-        .await?;
-        state.rooms.remove(subject);
-        Ok(true)
-    }
-
-    /// Returns whether a subject stands for an encrypted room other than `id`, which was not removed.
-    async fn is_misbound(&self, state: &mut State, subject: &str, id: RoomId) -> Result<bool, Error> {
-        match state.rooms.get(subject).copied().filter(|known| *known != id) {
-            Some(other) => Ok(!self.let_go(state, subject, other).await?),
-            None => Ok(false),
-        }
+        self.pin(state, subject, id, is_encrypted).await?;
+        Ok(is_encrypted.then_some(id))
     }
 
     /// Prepares to receive the keys of the rooms that a filter selects, if some are encrypted.
     pub async fn expect(&self, filter: &SubjectFilter) -> Result<(), Error> {
         let (rooms, _) = self.client.list_rooms_page(Some(filter), PAGE_MAX, "").await?;
-        let is_encrypted = rooms.iter().any(|room| room.policy.is_some_and(|policy| policy.encrypt));
-        if is_encrypted { self.get_ready(&mut *self.state.lock().await).await } else { Ok(()) }
+        let encrypted: Vec<&v1::Room> =
+            rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt)).collect();
+        let mut state = self.state.lock().await;
+        if encrypted.iter().any(|room| !room.keyrings) {
+            self.get_ready(&mut state).await?;
+        } else if !encrypted.is_empty() {
+            self.offer_gently(&mut state).await?;
+        }
+        Ok(())
     }
 
     /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
@@ -261,9 +273,4 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(None)
     }
-}
-
-/// The record of the room that a subject stands for.
-fn room_place(subject: &str) -> String {
-    format!("room/{subject}")
 }

@@ -7,6 +7,7 @@ use unibus_proto::id::{DeviceId, Handle};
 use super::Sealer;
 use crate::e2e::store::Records;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
+use crate::e2e::trust_file::REMEDY;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
 
@@ -47,8 +48,15 @@ impl<P: Platform> Sealer<P> {
         for devices in users {
             let before = known.get(&devices.user);
             let is_replaced = replaced.is_some_and(|replaced| replaced.fingerprint == devices.fingerprint);
-            let comparable = before.filter(|before| before.fingerprint == devices.fingerprint || !is_replaced);
-            let person = Acquaintance::meet(comparable.cloned(), devices, self.client.core.platform.wall_ms())?;
+            let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
+            let now_ms = self.client.core.platform.wall_ms();
+            if let Err(error) =
+                Acquaintance::meet(self.shared.trust.user(&devices.user).filter(is_comparable), devices, now_ms)
+            {
+                let found = error.message.split(". Either").next().unwrap_or_default();
+                return Err(Error::new(ErrorCode::Corrupt, format!("{found}, according to the trust file. {REMEDY}")));
+            }
+            let person = Acquaintance::meet(before.cloned().filter(is_comparable), devices, now_ms)?;
             if before != Some(&person) {
                 changed.push((&devices.user, person));
             }
@@ -122,10 +130,8 @@ impl<P: Platform> Sealer<P> {
 
     /// The user as this device knows them; `None` if it never met them.
     pub async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
-        if !self.store().await?.exists() {
-            return Ok(None);
-        }
-        self.read(|records| Acquaintance::load(records, user)).await
+        let stored = self.read(|records| Acquaintance::load(records, user)).await?;
+        Ok(stored.or_else(|| self.shared.trust.user(user)))
     }
 
     /// Trusts a user's key from now on because one of the user's devices was compared: `device` is the id that the

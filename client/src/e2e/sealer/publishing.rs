@@ -1,30 +1,40 @@
-//! Publishing: messages are sealed with the room's outbound session, which all programs of a device share.
+//! Publishing with letters: messages are sealed with the room's outbound session, which all programs of a device share.
+//! A room with keyrings needs this while some of its readers run older clients; each message then carries a ticket for
+//! the others.
 //!
 //! Another program may advance or replace that session between any two transactions. So each transaction loads it
 //! anew, and uses it only if every device that may have its key is among the readers that this program has verified.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use prost::Message as _;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::RoomId;
+use unibus_proto::v1::SealedBody;
 
 use super::recipients::Recipient;
+use super::writer::Writer;
 use super::{Sealer, State, backup, history};
 use crate::e2e::attached::Body;
 use crate::e2e::inbound::InboundSession;
+use crate::e2e::olm::Olm;
 use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::roster::Roster;
 use crate::e2e::store::Records;
-use crate::platform::Platform;
-use crate::{Ack, Error, ErrorCode, Message, Publisher, Receipt};
+use crate::platform::{Platform, random};
+use crate::publish::Feed;
+use crate::publish::unsealed::Job;
+use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// Messages sealed for one write of the device's store.
 const SEALED_TOGETHER: usize = 128;
 /// A publisher looks for new members and devices at most this often.
 const FRESH: Duration = Duration::from_secs(1);
 /// Attempts to seal a message; members may change again during each.
-const SEALS_MAX: u32 = 16;
+pub(super) const SEALS_MAX: u32 = 16;
 /// Checks of the readers that an attempt repeats because another program began a session meanwhile. A busy program
 /// begins several a second, so without a limit it could starve this one.
 const RECHECKS_MAX: u32 = 3;
@@ -36,24 +46,30 @@ pub(super) struct Checked {
     live: BTreeSet<String>,
     /// Id of the session whose key they were sent.
     session: Vec<u8>,
+    /// The keyring for these devices, if the room has keyrings.
+    writer: Option<Arc<Writer>>,
 }
 
 /// One attempt to publish messages, in order.
 struct Attempt<'a> {
     room: RoomId,
-    publisher: &'a Publisher,
+    feed: &'a Feed,
+    /// The key store outlives this program.
+    is_lasting: bool,
     /// Start of the publish. Freshness counts from here: at a distance, a check takes longer than it stays fresh.
     handed_in: Duration,
-    unsealed: &'a [&'a Message],
+    unsealed: &'a [&'a Job],
     /// Sealed messages that wait for space in the publisher's window.
-    sealed: VecDeque<Message>,
+    sealed: VecDeque<(Message, &'a Job)>,
     receipts: Vec<Receipt>,
     rechecks: u32,
 }
 
 /// The readers of a room, as this program has just verified them.
 struct Readers {
+    /// The devices that are sent letters.
     recipients: Vec<Recipient>,
+    writer: Option<Arc<Writer>>,
     /// When the check began, and the id of the room's session in the store at that time.
     at: Duration,
     session: Option<Vec<u8>>,
@@ -62,8 +78,8 @@ struct Readers {
 impl Attempt<'_> {
     /// Sends the sealed messages as far as that needs no waiting.
     fn try_send(&mut self) -> Result<(), Error> {
-        while let Some(message) = self.sealed.front() {
-            let Some(receipt) = self.publisher.try_enqueue(message)? else { break };
+        while let Some((message, job)) = self.sealed.front() {
+            let Some(receipt) = self.feed.try_enqueue(message, job.traceparent.clone())? else { break };
             self.receipts.push(receipt);
             self.sealed.pop_front();
         }
@@ -71,68 +87,101 @@ impl Attempt<'_> {
     }
 
     async fn send(&mut self) -> Result<(), Error> {
-        while let Some(message) = self.sealed.pop_front() {
-            self.receipts.push(self.publisher.enqueue(message).await?);
+        while let Some((message, job)) = self.sealed.pop_front() {
+            self.receipts.push(self.feed.enqueue(message, job.traceparent.clone()).await?);
         }
         Ok(())
     }
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Publishes messages to an encrypted room, in order; returns once all are stored. If members leave meanwhile,
-    /// messages that were not stored yet are sealed again for the remaining ones.
-    pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
+    /// Publishes messages in order, and fills in the answer of each that is stored. If members leave meanwhile, messages
+    /// that were not stored yet are sealed again for the remaining ones.
+    pub(super) async fn publish_with_letters(
+        &self,
+        feed: &Feed,
+        room: RoomId,
+        jobs: &[Job],
+        acks: &mut [Option<Ack>],
+    ) -> Result<(), Error> {
         let handed_in = self.client.core.platform.now();
         let mut state = self.state.lock().await;
-        let mut acks = vec![None; messages.len()];
-        self.attend(&mut state).await;
-        self.compare(&mut state, room).await?;
+        let is_lasting = self.prepare_letters(&mut state, room).await?;
 
         for _ in 0..SEALS_MAX {
-            let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
-            let unsealed: Vec<&Message> = left.iter().map(|at| &messages[*at]).collect();
+            let left: Vec<usize> = (0..jobs.len()).filter(|at| acks[*at].is_none()).collect();
+            let unsealed: Vec<&Job> = left.iter().map(|at| &jobs[*at]).collect();
             let mut attempt = Attempt {
                 room,
-                publisher,
+                feed,
+                is_lasting,
                 handed_in,
                 unsealed: &unsealed,
                 sealed: VecDeque::new(),
                 receipts: Vec::new(),
                 rechecks: 0,
             };
-            if let Err(error) = self.seal_and_send(&mut state, &mut attempt).await {
-                let has_sent = !attempt.receipts.is_empty() || left.len() < messages.len();
-                return Err(if has_sent { after_sending(error) } else { error });
-            }
-
+            let mut result = self.seal_and_send(&mut state, &mut attempt).await;
             for (at, receipt) in left.into_iter().zip(attempt.receipts) {
                 match receipt.await {
                     Ok(ack) => acks[at] = Some(ack),
                     Err(error) if error.code == ErrorCode::EpochStale => {}
-                    Err(error) => return Err(error),
+                    Err(error) if result.is_ok() || error.outcome == Outcome::Unknown => result = Err(error),
+                    Err(_) => {}
                 }
             }
-            if let Some(acks) = acks.iter().copied().collect::<Option<Vec<Ack>>>() {
+            result?;
+
+            if acks.iter().all(Option::is_some) {
                 // Later readers do not see a message whose time to live is over, so no other message may refer to it.
-                if let (Some((session, index)), Some(ack)) = (state.sealed.remove(&room), acks.last())
-                    && publisher.ttl().is_none()
+                if let (Some((session, index)), Some(Some(ack))) = (state.sealed.remove(&room), acks.last())
+                    && feed.ttl.is_none()
                 {
                     state.stored.insert(room, (session, index, ack.sequence.0));
                 }
                 if std::mem::take(&mut state.has_new_keys) {
-                    self.back_up().await.map_err(after_sending)?;
+                    self.back_up().await?;
                 }
-                return Ok(acks);
+                return Ok(());
             }
             state.checked.remove(&room);
         }
-        Err(Error::new(
-            ErrorCode::EpochStale,
-            format!(
-                "room {room}: the message was not sent, because the room's members changed during each of \
-                 {SEALS_MAX} attempts to encrypt and send it; try again"
-            ),
-        ))
+        Err(changed_too_often(room))
+    }
+
+    /// Makes sure that the stored ratchets may be used, and returns whether the store is a lasting one. Only a room with
+    /// keyrings can do without.
+    async fn prepare_letters(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
+        let has_keyrings = state.rosters.get(&room).is_some_and(Roster::uses_keyrings);
+        if has_keyrings && !self.is_lasting().await? {
+            return Ok(false);
+        }
+        match self.get_ready(state).await {
+            // Replicas of one identity cannot all receive letters, but they can all send them.
+            Err(error) if has_keyrings && error.code == ErrorCode::AlreadyExists => state.is_ready = true,
+            ready => ready?,
+        }
+        self.attend(state).await;
+        self.compare(state, room).await?;
+        Ok(true)
+    }
+
+    /// The devices that are sent letters, and the keyring for all readers if the room has keyrings.
+    async fn letter_recipients(
+        &self,
+        state: &mut State,
+        attempt: &Attempt<'_>,
+    ) -> Result<(Vec<Recipient>, Option<Arc<Writer>>), Error> {
+        loop {
+            if let Some(writer) = self.renew_writer(state, attempt.room).await? {
+                return Ok((writer.letter_readers.clone(), Some(writer)));
+            }
+            let recipients = self.recipients(state, attempt.room).await?;
+            if !state.rosters[&attempt.room].uses_keyrings() {
+                self.store().await?.check_lasting()?;
+                return Ok((recipients, None));
+            }
+        }
     }
 
     /// Seals and sends the messages of an attempt, until none is left or the room's epoch changes.
@@ -144,15 +193,15 @@ impl<P: Platform> Sealer<P> {
                 self.change(|records| self.seal_as_checked(state, records, attempt)).await?;
             } else {
                 let at = self.client.core.platform.now();
-                let epoch = state.rosters.get(&room).map(Roster::epoch);
+                let before = state.rosters.get(&room).map(generation);
                 let session = self.read(|records| session_id(records, room)).await?;
-                let recipients = self.recipients(state, room).await?;
-                if !attempt.receipts.is_empty() && state.rosters.get(&room).map(Roster::epoch) != epoch {
+                let (recipients, writer) = self.letter_recipients(state, attempt).await?;
+                if !attempt.receipts.is_empty() && state.rosters.get(&room).map(generation) != before {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
                     break;
                 }
-                self.seal_for(state, attempt, Readers { recipients, at, session }).await?;
+                self.seal_for(state, attempt, Readers { recipients, writer, at, session }).await?;
             }
             attempt.send().await?;
         }
@@ -171,12 +220,13 @@ impl<P: Platform> Sealer<P> {
         // The next chunk is sealed while this one is on its way.
         while attempt.sealed.is_empty() && !attempt.unsealed.is_empty() {
             let checked = &state.checked[&room];
+            let writer = checked.writer.clone();
             let sealing = self.usable_session(records, &state.rosters[&room], room, &checked.live)?;
             let Some(mut sealing) = sealing.filter(|sealing| sealing.id() == checked.session) else {
                 state.checked.remove(&room);
                 break;
             };
-            self.seal_chunk(state, records, &mut sealing, attempt);
+            self.seal_chunk(state, records, &mut sealing, writer.as_deref(), attempt);
             records.commit()?;
             attempt.try_send()?;
         }
@@ -187,10 +237,16 @@ impl<P: Platform> Sealer<P> {
     /// sealed in one transaction, so the session need not last while letters travel. Seals nothing if the readers
     /// must be checked again.
     async fn seal_for(&self, state: &mut State, attempt: &mut Attempt<'_>, readers: Readers) -> Result<(), Error> {
-        let Readers { recipients, at, session: session_before } = readers;
+        let Readers { recipients, writer, at, session: session_before } = readers;
         let room = attempt.room;
         let own = self.client.identity().device_id().to_string();
-        let live: BTreeSet<String> = recipients.iter().map(|recipient| recipient.device.to_string()).collect();
+        let live: BTreeSet<String> = match &writer {
+            Some(writer) => writer.readers.clone(),
+            None => recipients.iter().map(|recipient| recipient.device.to_string()).collect(),
+        };
+        if !attempt.is_lasting {
+            self.change(|records| self.forget_spent(records, &state.rosters[&room], room, &live)).await?;
+        }
         let one_time_keys = self.claim_for_strangers(&recipients).await?;
 
         let seal = |records: &mut Records<'_, P>| {
@@ -207,16 +263,47 @@ impl<P: Platform> Sealer<P> {
 
             let mut sealing = match usable {
                 Some(sealing) => sealing,
-                None => self.begin(state, records, room)?,
+                None => self.begin(state, records, room, attempt.is_lasting)?,
             };
+            if writer.is_some() {
+                // Tickets give the key to every reader of the keyring.
+                let from = sealing.next_index();
+                let lacking: Vec<&String> =
+                    live.iter().filter(|it| **it != own && sealing.given.first_index(it).is_none()).collect();
+                if !lacking.is_empty() {
+                    sealing.given.due.extend(lacking.into_iter().map(|device| (device.clone(), from)));
+                    records.put(&Given::place(&sealing.id()), &sealing.given);
+                }
+            }
             let letters = self.seal_letters(records, &mut sealing, &recipients, &one_time_keys)?;
-            self.seal_chunk(state, records, &mut sealing, attempt);
+            self.seal_chunk(state, records, &mut sealing, writer.as_deref(), attempt);
             Ok(Some((sealing.id(), letters)))
         };
         let Some((session, letters)) = self.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
-        state.checked.insert(room, Checked { at, live, session });
+        state.checked.insert(room, Checked { at, live, session, writer });
+        Ok(())
+    }
+
+    /// Forgets the room's session and all Olm sessions of a store in memory, once a new session is needed. A reader keeps
+    /// only a few Olm sessions with a device, and any number of its replicas may write, so each letter begins a new one.
+    fn forget_spent(
+        &self,
+        records: &mut Records<'_, P>,
+        roster: &Roster,
+        room: RoomId,
+        live: &BTreeSet<String>,
+    ) -> Result<(), Error> {
+        let session = session_id(records, room)?;
+        // A session in a read-only file may have advanced elsewhere.
+        let is_own = records.is_in_memory(&OutboundSession::place(room));
+        if is_own && self.usable_session(records, roster, room, live)?.is_some() {
+            return Ok(());
+        }
+        records.names(Olm::PLACES)?.iter().for_each(|place| records.remove(place));
+        records.remove(&OutboundSession::place(room));
+        session.iter().for_each(|session| records.remove(&Given::place(session)));
         Ok(())
     }
 
@@ -230,7 +317,9 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Option<OutboundSession>, Error> {
         let now_ms = self.client.core.platform.wall_ms();
         let sealing = OutboundSession::load(records, room)?;
-        Ok(sealing.filter(|sealing| sealing.is_young(now_ms) && sealing.holds(roster.epoch(), live)))
+        let fits_keyring = |sealing: &OutboundSession| !roster.uses_keyrings() || sealing.began_under(&roster.head());
+        Ok(sealing
+            .filter(|sealing| sealing.is_young(now_ms) && sealing.holds(roster.epoch(), live) && fits_keyring(sealing)))
     }
 
     /// Seals the next messages of an attempt. They may be sent once the records are committed.
@@ -239,6 +328,7 @@ impl<P: Platform> Sealer<P> {
         state: &mut State,
         records: &mut Records<'_, P>,
         sealing: &mut OutboundSession,
+        writer: Option<&Writer>,
         attempt: &mut Attempt<'_>,
     ) {
         let room = attempt.room;
@@ -250,10 +340,15 @@ impl<P: Platform> Sealer<P> {
 
         let (chunk, rest) = attempt.unsealed.split_at(attempt.unsealed.len().min(SEALED_TOGETHER));
         attempt.unsealed = rest;
-        attempt.sealed.extend(chunk.iter().map(|message| {
-            let body = Body::of(platform, message.body.clone());
-            let body = sealing.seal(&author, room, &message.headers, body, now_ms);
-            Message { headers: message.headers.clone(), body }
+        let keyring = writer.map(|writer| &writer.keyring);
+        let keyring_id = keyring.map(|keyring| Bytes::copy_from_slice(&keyring.id())).unwrap_or_default();
+        let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
+        let in_memory = !attempt.is_lasting;
+        attempt.sealed.extend(chunk.iter().map(|job| {
+            let Message { headers, body } = job.message.clone();
+            let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
+            let sealed = SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, ..sealed };
+            (Message { headers, body: sealed.encode_to_vec().into() }, *job)
         }));
 
         state.sealed.insert(room, sealing.last());
@@ -261,11 +356,21 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Begins a new session, and saves its key so that this device reads its own messages as others do.
-    fn begin(&self, state: &mut State, records: &mut Records<'_, P>, room: RoomId) -> Result<OutboundSession, Error> {
+    fn begin(
+        &self,
+        state: &mut State,
+        records: &mut Records<'_, P>,
+        room: RoomId,
+        is_lasting: bool,
+    ) -> Result<OutboundSession, Error> {
         let identity = self.client.identity();
         let cluster = self.client.cluster_id();
         let now_ms = self.client.core.platform.wall_ms();
         let sealing = OutboundSession::new(identity, cluster, room, &state.rosters[&room], now_ms);
+        records.put(&Given::place(&sealing.id()), &sealing.given);
+        if !is_lasting {
+            return Ok(sealing);
+        }
 
         let letter = self.letter(None);
         let device_key = identity.device_key.verifying_key();
@@ -273,7 +378,6 @@ impl<P: Platform> Sealer<P> {
         let (id, opening) = own.ok_or_else(|| Error::new(ErrorCode::Internal, "a new session is not its own"))?;
         let place = InboundSession::place(&id);
         records.put(&place, &opening);
-        records.put(&Given::place(&id), &sealing.given);
         history::keep_proof(records, &id, &letter, &sealing.key());
         backup::note(records, &place)?;
         state.has_new_keys = true;
@@ -285,7 +389,21 @@ fn session_id<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Opt
     Ok(records.get::<OutboundSession>(&OutboundSession::place(room))?.map(|sealing| sealing.id()))
 }
 
+/// The state of a room that nodes compare seals with.
+fn generation(roster: &Roster) -> (u64, Option<Bytes>) {
+    (roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
+}
+
+/// The error for a message that was sealed too often.
+pub(super) fn changed_too_often(room: RoomId) -> Error {
+    let message = format!(
+        "room {room}: the message was not sent, because the room's members changed during each of {SEALS_MAX} attempts to \
+         encrypt and send it; try again"
+    );
+    Error::new(ErrorCode::EpochStale, message)
+}
+
 /// Corrects the error of a step that changed nothing itself, but came after messages were sent.
-fn after_sending(error: Error) -> Error {
+pub(super) fn after_sending(error: Error) -> Error {
     Error { outcome: Outcome::Unknown, ..error }
 }

@@ -120,7 +120,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Gives up on a request or answer long before the client would, because messages wait meanwhile.
-    async fn briefly(&self, letter: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+    pub(super) async fn briefly(&self, letter: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         let patience = PATIENCE + CALLS * self.client.core.nodes().round_trip();
         match select(Box::pin(letter), self.client.core.platform.sleep(patience)).await {
             Either::Left((result, _)) => result,

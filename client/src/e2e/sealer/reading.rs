@@ -1,16 +1,15 @@
 //! Reading: letters with keys, and the messages that these open.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{
-    DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, SealedBody, SessionKey, device_letter::Content,
+    DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
 
-use super::{Sealer, State, backup, history, questions};
+use super::{Purpose, Sealer, State, backup, history, questions};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::{InboundSession, Shown};
 use crate::e2e::olm::Olm;
@@ -56,7 +55,7 @@ impl<P: Platform> Sealer<P> {
         let ReadMailboxResponse { mail, time_ms } = self.client.read_mailbox(read, 0).await?;
         let Some(last) = mail.last().map(|letter| letter.sequence) else {
             self.take_histories().await?;
-            self.letters_read_ms.fetch_max(time_ms, Ordering::Relaxed);
+            state.letters_read_ms = state.letters_read_ms.max(time_ms);
             return Ok(false);
         };
         state.has_questions |= self.change(|records| self.open_letters(records, &mail)).await?;
@@ -110,19 +109,19 @@ impl<P: Platform> Sealer<P> {
     /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged.
     pub async fn open(&self, message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
-        let is_encrypted = match state.rooms.contains_key(&*message.subject) {
-            true => true,
-            false => {
-                drop(state);
-                let subject =
-                    message.subject.parse().map_err(|error| Error::new(ErrorCode::Invalid, format!("{error}")))?;
-                let found = self.resolve(&subject).await?.is_some();
-                state = self.state.lock().await;
-                found
+        if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
+            return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
+        }
+        if !state.rooms.contains_key(&*message.subject) {
+            drop(state);
+            // By id, because the subject may stand for another room by now.
+            let subject =
+                message.subject.parse().map_err(|error| Error::new(ErrorCode::Invalid, format!("{error}")))?;
+            let room = Room { room_id: message.room_id.to_bytes(), ..self.client.room(message.room_id).await? };
+            if self.resolve_for(&subject, &room, Purpose::Read).await?.is_none() {
+                return Ok(Opened { message, refusal: None, is_plain: true });
             }
-        };
-        if !is_encrypted {
-            return Ok(Opened { message, refusal: None, is_plain: true });
+            state = self.state.lock().await;
         }
         let opened = self.unseal(&mut state, &message).await?;
         if matches!(opened, Err(Refusal::KeyPending | Refusal::Withheld)) {
@@ -136,9 +135,6 @@ impl<P: Platform> Sealer<P> {
     }
 
     async fn unseal(&self, state: &mut State, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
-        if self.is_misbound(state, &message.subject, message.room_id).await? {
-            return Ok(Err(Refusal::Misbound));
-        }
         let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
         if !state.rosters.contains_key(&message.room_id) {
             self.read_roster(state, message.room_id).await?;
@@ -146,10 +142,16 @@ impl<P: Platform> Sealer<P> {
         if !message.ephemeral {
             state.pass(message.room_id, message.sequence.0);
         }
-        let (id, now_ms) = (sealed.session_id.to_vec(), self.client.core.platform.wall_ms());
+        let id = session_name(message, &sealed);
+        let now_ms = self.client.core.platform.wall_ms();
+        let has_keyring = !sealed.keyring_id.is_empty();
         let mut opened = try_open(state, &id, message, &sealed, now_ms);
         if opened == Err(Refusal::KeyPending) {
-            if let Some(refusal) = self.find_key(state, message, &sealed).await? {
+            let refusal = match has_keyring {
+                true => self.open_ticket(state, message, &sealed).await?.err(),
+                false => self.find_key(state, message, &sealed).await?,
+            };
+            if let Some(refusal) = refusal {
                 return Ok(Err(refusal));
             }
             opened = try_open(state, &id, message, &sealed, now_ms);
@@ -159,8 +161,10 @@ impl<P: Platform> Sealer<P> {
             self.read_roster(state, message.room_id).await?;
             opened = try_open(state, &id, message, &sealed, now_ms);
         }
-        // Another program of this device reads messages that are not stored as well.
-        if !message.ephemeral {
+        if has_keyring {
+            state.count_opened();
+        } else if !message.ephemeral {
+            // Another program of this device reads messages that are not stored as well.
             state.seen.insert(id);
         }
         Ok(opened)
@@ -175,7 +179,7 @@ impl<P: Platform> Sealer<P> {
         sealed: &SealedBody,
     ) -> Result<Option<Refusal>, Error> {
         let (id, now) = (&sealed.session_id[..], self.client.core.platform.now());
-        let is_read = self.letters_read_ms.load(Ordering::Relaxed) > message.time_ms + SKEW_MS;
+        let is_read = state.letters_read_ms > message.time_ms + SKEW_MS;
         // For a session that began before this device's user was a member, the key of a later message may be due.
         let is_due = self.should_have(state, message);
         let is_new = |absent: &Absent| now - absent.at < LOOK_AGAIN && absent.was_due >= is_due;
@@ -188,6 +192,10 @@ impl<P: Platform> Sealer<P> {
             if self.load_key(state, sealed).await? {
                 return Ok(None);
             }
+            if !self.is_lasting().await? {
+                return Ok(Some(Refusal::KeyPending));
+            }
+            self.get_ready(state).await?;
             if is_read {
                 let refusal = self.ask(state, message, id).await?;
                 state.absent.insert(id.to_vec(), Absent { at: now, was_due: is_due, refusal });
@@ -215,6 +223,30 @@ impl<P: Platform> Sealer<P> {
         Ok(reaches && is_news)
     }
 
+    /// Says why this device lacks the key of a message that was refused with [`Refusal::KeyPending`], and what helps.
+    pub async fn missing_key(&self, message: &Received) -> Result<String, Error> {
+        let Received { user, device, subject, .. } = message;
+        let own = self.client.identity();
+        if SealedBody::decode(message.body.clone()).is_ok_and(|sealed| !sealed.keyring_id.is_empty()) {
+            return Ok(format!(
+                "this device has no wrap that opens the keyring of {user} (device {device}). If another device of {} reads \
+                 the message, run there: unibusctl key share {}. Otherwise a member who reads it can run: unibusctl room \
+                 member share {subject} {0}, which gives only what was published during the membership, unless the room \
+                 shares its history",
+                own.handle,
+                own.device_id()
+            ));
+        }
+        Ok(match self.is_lasting().await? {
+            true => format!("{user} (device {device}) has sent this device no letter with the key"),
+            false => format!(
+                "{user} (device {device}) sent the key only in letters, because their client is older than 0.2 or the room \
+                 had no keyrings then. Letters need a lasting key store, which this program lacks: upgrade that sender, or \
+                 set UNIBUS_KEY_STORE to a writable directory that outlives the program"
+            ),
+        })
+    }
+
     /// Saves which messages were seen, so that a later replay at another place is detected.
     pub async fn flush(&self) -> Result<(), Error> {
         let mut state = self.state.lock().await;
@@ -235,6 +267,15 @@ impl<P: Platform> Sealer<P> {
             Ok(())
         })
         .await
+    }
+}
+
+/// The name under which the session of a message is loaded. Any member can put another's session id into a ticket of their
+/// own, so the name of a session from a ticket includes its device.
+pub(super) fn session_name(message: &Received, sealed: &SealedBody) -> Vec<u8> {
+    match sealed.keyring_id.is_empty() {
+        true => sealed.session_id.to_vec(),
+        false => [&sealed.session_id[..], &message.device.0].concat(),
     }
 }
 

@@ -1,15 +1,18 @@
 //! The devices that are given the keys of a room: the live devices of its members, as each member has signed them.
 
+use std::collections::BTreeMap;
+
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::v1::{DeviceBundle, DeviceName, UserStatus};
+use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 
 use super::{Sealer, State};
 use crate::e2e::roster::Roster;
-use crate::e2e::trust::{Devices, ReplacedKey};
+use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// A device that is given keys.
+#[derive(Clone)]
 pub(super) struct Recipient {
     /// A room of which its user is a member.
     pub room: RoomId,
@@ -19,12 +22,22 @@ pub(super) struct Recipient {
 }
 
 /// A member of a room, as nodes show them.
-struct Member {
+pub(super) struct Member {
     devices: Devices,
     /// The room's admins have signed this key.
     is_pinned: bool,
     /// An admin of the cluster has signed the replacement of the earlier key.
     replaced: Option<ReplacedKey>,
+}
+
+impl Member {
+    /// A member whose key, by the room's admins, has this fingerprint. `None` for a user who was revoked in the cluster,
+    /// who is given no keys, though the roster may still name them.
+    pub fn new(about: &User, replaced: Option<ReplacedKey>, devices: Devices, fingerprint: [u8; 32]) -> Option<Self> {
+        let is_pinned = devices.fingerprint == fingerprint;
+        let replaced = replaced.filter(|replaced| replaced.fingerprint == devices.fingerprint);
+        (about.status() != UserStatus::Revoked).then_some(Self { devices, is_pinned, replaced })
+    }
 }
 
 impl Recipient {
@@ -42,12 +55,23 @@ impl<P: Platform> Sealer<P> {
         let known = self.acquaintances(members.iter().map(|(user, _)| user)).await?;
         let found = members.into_iter().map(|(user, fingerprint)| self.member(user, fingerprint));
         let found = futures::future::try_join_all(found).await?;
-        let (usual, others): (Vec<Member>, Vec<Member>) =
-            found.into_iter().flatten().partition(|member| member.is_pinned && member.replaced.is_none());
+        let admitted = self.admit(room, &known, found.into_iter().flatten().collect()).await?;
+        Ok(admitted.into_iter().flat_map(|devices| live(room, devices)).collect())
+    }
 
-        let usual: Vec<Devices> = usual.into_iter().map(|member| member.devices).collect();
-        self.meet(&known, &usual, None).await?;
-        let mut recipients: Vec<Recipient> = usual.into_iter().flat_map(|devices| live(room, devices)).collect();
+    /// The devices of those members who may be given keys. Fails if a member contradicts the roster, or what was `known`
+    /// before nodes were asked.
+    pub(super) async fn admit(
+        &self,
+        room: RoomId,
+        known: &BTreeMap<Handle, Acquaintance>,
+        members: Vec<Member>,
+    ) -> Result<Vec<Devices>, Error> {
+        let (usual, others): (Vec<Member>, Vec<Member>) =
+            members.into_iter().partition(|member| member.is_pinned && member.replaced.is_none());
+
+        let mut admitted: Vec<Devices> = usual.into_iter().map(|member| member.devices).collect();
+        self.meet(known, &admitted, None).await?;
 
         for Member { devices, is_pinned, replaced } in others {
             let replaced = match replaced {
@@ -55,8 +79,8 @@ impl<P: Platform> Sealer<P> {
                 None => None,
             };
             if is_pinned {
-                self.meet(&known, std::slice::from_ref(&devices), replaced.as_ref()).await?;
-                recipients.extend(live(room, devices));
+                self.meet(known, std::slice::from_ref(&devices), replaced.as_ref()).await?;
+                admitted.push(devices);
             } else if replaced.is_none() {
                 return Err(other_key(&devices.user));
             } else if devices.user == self.client.identity().handle {
@@ -72,7 +96,7 @@ impl<P: Platform> Sealer<P> {
             // A member with a new key is given no room keys until an admin of the room has signed the new key. The
             // others are not held up.
         }
-        Ok(recipients)
+        Ok(admitted)
     }
 
     /// Finds a device if it is live and its user is a member, by the roster as it was read last.
@@ -111,10 +135,6 @@ impl<P: Platform> Sealer<P> {
     /// to seal for.
     async fn member(&self, user: Handle, fingerprint: [u8; 32]) -> Result<Option<Member>, Error> {
         let (about, devices) = futures::future::try_join(self.client.user(&user), self.devices(&user)).await?;
-        // A user who was revoked in the cluster is given no keys either, though the roster may still name them.
-        if about.status() == UserStatus::Revoked {
-            return Ok(None);
-        }
         let replaced = ReplacedKey::read(self.client.cluster_id(), &about);
         let devices = match (devices, &replaced) {
             (Some(devices), _) => devices,
@@ -122,9 +142,7 @@ impl<P: Platform> Sealer<P> {
             (None, Some(replaced)) if replaced.fingerprint != fingerprint => Devices::none(user, replaced.fingerprint),
             (None, _) => return Ok(None),
         };
-        let is_pinned = devices.fingerprint == fingerprint;
-        let replaced = replaced.filter(|replaced| replaced.fingerprint == devices.fingerprint);
-        Ok(Some(Member { devices, is_pinned, replaced }))
+        Ok(Member::new(&about, replaced, devices, fingerprint))
     }
 }
 
@@ -133,7 +151,7 @@ fn other_key(user: &Handle) -> Error {
     Error::new(ErrorCode::Corrupt, format!("devices of {user}: {what}"))
 }
 
-fn live(room: RoomId, devices: Devices) -> impl Iterator<Item = Recipient> {
+pub(super) fn live(room: RoomId, devices: Devices) -> impl Iterator<Item = Recipient> {
     let Devices { user, live, .. } = devices;
     live.into_iter().map(move |device| Recipient { room, user: user.clone(), device: device.id, bundle: device.bundle })
 }

@@ -11,9 +11,10 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
 
-use super::{Sealer, State, room_place};
+use super::pins::room_place;
+use super::{Sealer, State};
 use crate::e2e::outbound::OutboundSession;
-use crate::e2e::roster::Roster;
+use crate::e2e::roster::{Lineage, Roster};
 use crate::e2e::store::Records;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -37,7 +38,7 @@ impl<P: Platform> Sealer<P> {
         let seen = self.read(|records| Seen::load(records, room)).await?;
 
         let mut roster = Roster::new(room, self.client.cluster_id());
-        self.fetch_events(room, &mut roster).await?;
+        self.fetch_events(room, &mut roster, None).await?;
         seen.check_creation(room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
         Ok(seen.is_ahead_of(&roster).then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
@@ -48,6 +49,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         state.drop_roster(roster.room);
+        self.shared.writers.lock().remove(&roster.room);
         self.change(|records| {
             records.put(&anchor_place(roster.room), &roster.anchor);
             // The session's certificate may name a lost event, and readers would refuse its messages.
@@ -59,30 +61,38 @@ impl<P: Platform> Sealer<P> {
 
     /// Brings a room's roster in `state` up to date.
     pub(super) async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
-        let new = self.fetch_roster(state, room).await?;
-        self.check_roster(state, room, new).await
+        self.continue_roster(state, room, None).await
     }
 
-    /// Extends the roster in `state`, or returns a new one. A new roster stays out of `state` until it is checked:
-    /// otherwise a node could plant its first page there by failing the request for the second.
-    async fn fetch_roster(&self, state: &mut State, room: RoomId) -> Result<Option<Roster>, Error> {
+    /// Like [`read_roster`](Self::read_roster), with the next page if a node has sent it already.
+    ///
+    /// A new roster stays out of `state` until it is checked: otherwise a node could plant its first page there by
+    /// failing the request for the second.
+    pub(super) async fn continue_roster(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        page: Option<ReadRosterResponse>,
+    ) -> Result<(), Error> {
         if let Some(roster) = state.rosters.get_mut(&room) {
-            return self.fetch_events(room, roster).await.map(|()| None);
+            self.fetch_events(room, roster, page).await?;
+            return self.check_roster(state, room, None).await;
         }
         let mut roster = Roster::new(room, self.client.cluster_id());
-        self.fetch_events(room, &mut roster).await?;
-        Ok(Some(roster))
+        self.fetch_events(room, &mut roster, page).await?;
+        self.check_roster(state, room, Some(roster)).await
     }
 
-    async fn fetch_events(&self, room: RoomId, roster: &mut Roster) -> Result<(), Error> {
-        loop {
-            let ReadRosterResponse { entries, bumps } =
-                self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?;
-            if entries.is_empty() && bumps.is_empty() {
-                break;
-            }
-            roster.extend(entries)?;
-            roster.follow(bumps);
+    async fn fetch_events(
+        &self,
+        room: RoomId,
+        roster: &mut Roster,
+        page: Option<ReadRosterResponse>,
+    ) -> Result<(), Error> {
+        let mut is_complete = page.map(|page| roster.take_page(page)).transpose()?.unwrap_or_default();
+        while !is_complete {
+            let page = self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?;
+            is_complete = roster.take_page(page)?;
         }
         let empty = || {
             format!(
@@ -99,12 +109,13 @@ impl<P: Platform> Sealer<P> {
     pub(super) async fn check_roster(&self, state: &mut State, room: RoomId, new: Option<Roster>) -> Result<(), Error> {
         let compared = state.anchors.get(&room).copied();
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
+        self.shared.trust.check_roster(room, &roster)?;
         let mut seen = self.read(|records| Seen::load(records, room)).await?;
         loop {
             self.compare_roster(room, &mut roster, &seen).await?;
-            let found = Seen { creation: roster.creation(), anchor: roster.anchor() };
+            let found = Seen { creation: roster.creation(), anchor: roster.anchor(), lineage: Some(roster.lineage()) };
             // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
-            if found.anchor == compared || found == seen {
+            if (found.anchor == compared && found.anchor != seen.anchor) || found == seen {
                 break;
             }
             let saved = self.change(|records| found.replace(records, room, &seen)).await?;
@@ -124,7 +135,7 @@ impl<P: Platform> Sealer<P> {
         if seen.is_ahead_of(roster) {
             // Another program of this device may have read the roster later than this one. Reads are linearizable,
             // so even a lagging node must show the anchor this time.
-            self.fetch_events(room, roster).await?;
+            self.fetch_events(room, roster, None).await?;
         }
         if seen.is_ahead_of(roster) {
             let subject = roster.subject();
@@ -146,7 +157,7 @@ impl State {
         self.rosters.get(&room).and_then(Roster::anchor) != self.anchors.get(&room).copied()
     }
 
-    fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
+    pub(super) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
         self.checked.remove(&room);
         self.anchors.remove(&room);
         self.rosters.remove(&room)
@@ -158,12 +169,17 @@ impl State {
 struct Seen {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
+    lineage: Option<Lineage>,
 }
 
 impl Seen {
     fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
         let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
-        Ok(Self { creation: hash(creation_place(room))?, anchor: hash(anchor_place(room))? })
+        Ok(Self {
+            creation: hash(creation_place(room))?,
+            anchor: hash(anchor_place(room))?,
+            lineage: lineage(records, room)?,
+        })
     }
 
     /// Saves these hashes unless another program has changed them since they were `expected`. Returns those that the
@@ -173,6 +189,7 @@ impl Seen {
         if saved == *expected {
             records.put(&creation_place(room), &self.creation);
             records.put(&anchor_place(room), &self.anchor);
+            records.put(&lineage_place(room), &self.lineage);
         }
         Ok(saved)
     }
@@ -198,6 +215,16 @@ impl Seen {
 pub(super) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_place(room));
     records.remove(&anchor_place(room));
+    records.remove(&lineage_place(room));
+}
+
+/// The lineage of a room, as this device saw it last.
+pub(super) fn lineage<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Lineage>, Error> {
+    records.get::<Option<Lineage>>(&lineage_place(room)).map(Option::flatten)
+}
+
+fn lineage_place(room: RoomId) -> String {
+    format!("lineage/{room}")
 }
 
 /// The record of the first event of a room's roster.

@@ -28,6 +28,8 @@ enum Doubt {
     SetBack,
     /// Nodes have other keys under the ids of this stock.
     Refused(Stock),
+    /// The store may be that of one replica among many, and must not displace the keys of another.
+    Replica,
 }
 
 /// The result of an attempt to make one-time keys.
@@ -41,9 +43,30 @@ enum Made {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Makes this device able to receive the keys of encrypted rooms, also while it is away.
+    /// Makes this device able to receive keys in letters, also while it is away. Does nothing without a
+    /// [lasting](Self::is_lasting) store.
     pub async fn be_ready(&self) -> Result<(), Error> {
+        if !self.is_lasting().await? {
+            return Ok(());
+        }
         self.get_ready(&mut *self.state.lock().await).await
+    }
+
+    /// Lets older clients send letters to this device in rooms with keyrings, unless another store of the device has
+    /// published one-time keys. Replicas of one identity read such rooms without letters, and must not fight over them.
+    pub(super) async fn offer_gently(&self, state: &mut State) -> Result<(), Error> {
+        if state.is_ready || std::mem::replace(&mut state.has_offered, true) || !self.is_lasting().await? {
+            return Ok(());
+        }
+        let offer = async {
+            let Some((request, stock)) = self.keys_to_offer(&Doubt::Replica).await? else { return Ok(()) };
+            self.client.publish_keys(request).await?;
+            self.note_published(&stock).await
+        };
+        if let Err(error) = self.briefly(offer).await {
+            tracing::debug!(code = %error.code, "one-time keys are published later");
+        }
+        Ok(())
     }
 
     pub(super) async fn get_ready(&self, state: &mut State) -> Result<(), Error> {
@@ -57,6 +80,7 @@ impl<P: Platform> Sealer<P> {
     /// Publishes one-time keys to replace those that others have taken. `set_back`: this device is known to have lost
     /// state and must begin anew.
     pub(super) async fn offer_keys(&self, set_back: bool) -> Result<(), Error> {
+        self.store().await?.check_lasting()?;
         let mut doubt = if set_back { Doubt::SetBack } else { Doubt::None };
         let mut tries = 1;
         while let Some((request, stock)) = self.keys_to_offer(&doubt).await? {
@@ -76,8 +100,14 @@ impl<P: Platform> Sealer<P> {
     async fn keys_to_offer(&self, doubt: &Doubt) -> Result<Option<(PublishKeysRequest, Stock)>, Error> {
         loop {
             let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool = self.client.publish_keys(PublishKeysRequest::default()).await?;
-            if *doubt == Doubt::None && before.is_settled(&pool) {
+            let pool =
+                self.client.publish_keys(PublishKeysRequest { reads_keyrings: true, ..Default::default() }).await?;
+            let has_nothing_to_offer = match doubt {
+                Doubt::None => before.is_settled(&pool),
+                Doubt::Replica => before.is_settled(&pool) || before.is_behind(&pool),
+                Doubt::SetBack | Doubt::Refused(_) => false,
+            };
+            if has_nothing_to_offer {
                 return Ok(None);
             }
             match self.change(|records| self.make_keys(records, &before.stock(), &pool, doubt)).await? {

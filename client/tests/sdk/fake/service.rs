@@ -298,7 +298,7 @@ impl v1::room_service_server::RoomService for Server {
         let state = self.cluster.lock();
         Ok(Response::new(v1::ReadRosterResponse {
             entries: state.rooms[&super::ROOM].roster.clone(),
-            bumps: Vec::new(),
+            ..Default::default()
         }))
     }
 

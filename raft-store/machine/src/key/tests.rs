@@ -41,6 +41,12 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Revocation("alice"), 36),
         (Key::Consumer(ROOM, "alice", "billing"), 37),
         (Key::PendingRemoval(ROOM), 38),
+        (Key::Keyring(ROOM, [6; 32]), 39),
+        (Key::Wrap(ROOM, [6; 32], device, DeviceId([7; 16])), 40),
+        (Key::Ticket(ROOM, [6; 32], [5; 32]), 41),
+        (Key::Writer(ROOM, "alice"), 42),
+        (Key::KeyringDue(5, ROOM, [6; 32]), 43),
+        (Key::TicketDue(5, ROOM, [6; 32], [5; 32]), 44),
     ]
 }
 

@@ -1,0 +1,208 @@
+//! Keyrings: the readers for whom a writer wraps them, and storing and reading them. The rules are in the machine's
+//! `keyring/`.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+use unibus_machine::{KEYRINGS_LEVEL, verify_keyring};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{DeviceId, GroupId, Handle};
+use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, WRAPS_PER_REQUEST_MAX};
+use unibus_proto::log::{WrapsAdd, proposal::Command};
+use unibus_proto::signed::stand_in_device;
+use unibus_proto::v1::{
+    AddWrapsRequest, AddWrapsResponse, AudienceMember, DeviceName, GetAudienceRequest, GetAudienceResponse,
+    GetKeyringRequest, GetKeyringResponse, Keyring, ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest,
+    PutKeyringResponse, Wrap,
+};
+use unibus_raft_store::env::Env;
+
+use super::access::{Access, Wanted};
+use super::proof;
+use crate::service::{Caller, Failure, Outcome, Service, check};
+
+/// Members in one page of an audience. Reading a member's devices takes several rows.
+const AUDIENCE_PAGE: usize = 500;
+
+impl<E: Env> Service<E> {
+    /// Returns a room's roster, and a page of its members with their devices.
+    pub async fn get_audience(&self, caller: &Caller, request: GetAudienceRequest) -> Outcome<GetAudienceResponse> {
+        let (user, device) = caller.user()?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        let after: Option<Handle> = check::page_token(&request.page_token)?;
+        let (access, users) = self.confirmed_members(caller, &wanted, after.as_ref()).await?;
+
+        let mut members = users.iter().map(|user| self.audience_member(user)).collect::<Outcome<Vec<_>>>()?;
+        let is_more = check::cut(&mut members, AUDIENCE_PAGE, Message::encoded_len);
+        let next_page_token = if is_more { users[members.len() - 1].to_string() } else { String::new() };
+        let roster = match after {
+            None => Some(self.roster_page(&access, request.from_height, request.from_epoch, PAGE_DEFAULT as usize)?),
+            Some(_) => None,
+        };
+        let (recovered_ms, keyring_id) = self.shards().group(access.shard)?.view(|machine| {
+            (machine.group_row().recovered_ms, machine.newest_keyring(access.room, user, device).unwrap_or_default())
+        });
+        let roster_hash = access.row.roster_hash;
+        let epoch = access.row.epoch;
+        Ok(GetAudienceResponse { roster, roster_hash, epoch, recovered_ms, keyring_id, members, next_page_token })
+    }
+
+    /// A room and a page of its members, once this node has their devices at least as new as the room's state.
+    /// Otherwise a writer could wrap the keyring of a new epoch for the devices of the epoch before.
+    async fn confirmed_members(
+        &self,
+        caller: &Caller,
+        wanted: &Wanted,
+        after: Option<&Handle>,
+    ) -> Outcome<(Access, Vec<Handle>)> {
+        let (user, _) = caller.user()?;
+        let members_of = |access: &Access| -> Outcome<Vec<Handle>> {
+            let page = self.shards().group(access.shard)?.view(|it| it.members(access.room, after, AUDIENCE_PAGE + 1));
+            Ok(page.into_iter().map(|(user, _)| user).collect())
+        };
+        let confirm = |users: &[Handle]| {
+            let homes: BTreeSet<GroupId> = users.iter().map(|user| self.shards().of_user(user)).collect();
+            self.shards().barriers(homes.into_iter().chain([GroupId::META]))
+        };
+
+        // Usually the room has not changed, and all barriers run side by side.
+        let expected = self.readable_here(user, wanted);
+        let expected_users = expected.as_ref().map(members_of).transpose()?.unwrap_or_default();
+        let (access, confirmed) = tokio::join!(self.readable_now(caller, wanted), confirm(&expected_users));
+        let access = access?;
+        let state = |access: &Access| (access.room, access.row.epoch, access.row.roster_height);
+        if expected.as_ref().map(state) == Some(state(&access)) {
+            return confirmed.map(|()| (access, expected_users));
+        }
+        let users = members_of(&access)?;
+        confirm(&users).await?;
+        Ok((access, users))
+    }
+
+    fn audience_member(&self, user: &Handle) -> Outcome<AudienceMember> {
+        let home = self.shards().group(self.shards().of_user(user))?;
+        let now_ms = self.now_ms();
+        let letter_devices = home.view(|machine| machine.letter_devices(user, now_ms));
+        Ok(AudienceMember {
+            user: Some(self.known_user(user)?),
+            devices: Some(self.known_devices(user)?),
+            letter_devices: letter_devices.iter().map(|device| device.to_bytes()).collect(),
+        })
+    }
+
+    /// Stores a keyring of the caller's device.
+    pub async fn put_keyring(&self, caller: &Caller, mut request: PutKeyringRequest) -> Outcome<PutKeyringResponse> {
+        let (user, device) = caller.user()?;
+        let signed = check::signed("keyring", &request.keyring)?;
+        let keyring = verify_keyring(self.inner.parts.identity.cluster, signed, proof(&request.actor)?)?;
+        if keyring.user != *user || keyring.device.id != device {
+            return Err(Failure::forbidden(format!(
+                "store a keyring: it belongs to device {} of {}, but the caller is device {device} of {user}; a device \
+                 can store only its own keyrings",
+                keyring.device.id, keyring.user
+            )));
+        }
+        let access = self.publishable(caller, keyring.room).await?;
+        self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+        self.keep_deliverable(&mut request.wraps).await?;
+        self.shards().propose_and_see(access.shard, Command::KeyringPut(request)).await?;
+        Ok(PutKeyringResponse {})
+    }
+
+    /// Gives stored keyrings to more devices.
+    pub async fn add_wraps(&self, caller: &Caller, request: AddWrapsRequest) -> Outcome<AddWrapsResponse> {
+        let (user, device) = caller.user()?;
+        let access = self.readable(caller, &Wanted::of(request.room.as_ref())?).await?;
+        self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+        let mut wraps = request.wraps;
+        self.keep_deliverable(&mut wraps).await?;
+        let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
+        let add = WrapsAdd { room_id: access.room.to_bytes(), giver, wraps };
+        self.shards().propose(access.shard, Command::WrapsAdd(add)).await?;
+        Ok(AddWrapsResponse {})
+    }
+
+    /// Drops the wraps that nobody could fetch, so that invented devices take no space. The room's shard cannot decide
+    /// that, because devices are stored in the shards of their users.
+    async fn keep_deliverable(&self, wraps: &mut Vec<Wrap>) -> Outcome<()> {
+        if wraps.len() > WRAPS_PER_REQUEST_MAX {
+            let found = wraps.len();
+            return Err(Failure::invalid(format!(
+                "wraps: found {found}, expected at most {WRAPS_PER_REQUEST_MAX} in one request"
+            )));
+        }
+        let mut readers = Vec::with_capacity(wraps.len());
+        for to in wraps.iter().map(|wrap| wrap.to.clone().unwrap_or_default()) {
+            readers.push((check::handle(&to.user)?, DeviceId::from_bytes(&to.device_id)?));
+        }
+        let is_known = |(user, device): &(Handle, DeviceId)| {
+            let home = self.shards().group(self.shards().of_user(user));
+            home.is_ok_and(|home| home.view(|machine| machine.device(user, *device)).is_some())
+                || self.known_user(user).is_ok_and(|user| stand_in_device(&user.user_key) == *device)
+        };
+
+        let unknown = readers.iter().filter(|reader| !is_known(reader));
+        let homes: BTreeSet<GroupId> = unknown.map(|(user, _)| self.shards().of_user(user)).collect();
+        if !homes.is_empty() {
+            self.shards().barriers(homes.into_iter().chain([GroupId::META])).await?;
+            let mut known = readers.iter().map(is_known);
+            wraps.retain(|_| known.next().unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Returns a keyring with the caller's wraps, and a ticket.
+    pub async fn get_keyring(&self, caller: &Caller, request: GetKeyringRequest) -> Outcome<GetKeyringResponse> {
+        let readers = self.readers_of(caller)?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        let id = check::key("keyring_id", &request.keyring_id)?;
+        let session = optional_id("session_id", &request.session_id)?;
+        let read = |access: Access| -> Outcome<GetKeyringResponse> {
+            Ok(self.shards().group(access.shard)?.view(|machine| GetKeyringResponse {
+                keyring: machine.keyring(access.room, &id, &readers),
+                ticket: session.and_then(|session| machine.ticket(access.room, &id, &session)).unwrap_or_default(),
+            }))
+        };
+
+        // Stored keys do not change, so only a missing one needs a barrier. The writer's device needs no wrap.
+        let found = read(self.readable(caller, &wanted).await?)?;
+        let can_open = found.keyring.as_ref().is_some_and(|keyring| {
+            let signed = keyring.keyring.as_ref().and_then(|signed| signed.decode_unverified::<Keyring>().ok());
+            !keyring.wraps.is_empty()
+                || signed.and_then(|it| it.terms).is_some_and(|it| it.device_id == readers[0].0[..])
+        });
+        if can_open && (session.is_none() || !found.ticket.is_empty()) {
+            return Ok(found);
+        }
+        read(self.readable_now(caller, &wanted).await?)
+    }
+
+    /// Lists a page of a room's keyrings with the caller's wraps.
+    pub async fn list_keyrings(&self, caller: &Caller, request: ListKeyringsRequest) -> Outcome<ListKeyringsResponse> {
+        let readers = self.readers_of(caller)?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        let after = optional_id("after", &request.after)?;
+        if after.is_none()
+            && let Some(missing) = self.follow_revocation(caller.user()?.0).await.pop()
+        {
+            return Err(Failure::new(ErrorCode::NoLeader, format!("list keyrings: {missing}")));
+        }
+        let access = self.readable_now(caller, &wanted).await?;
+        let mut keyrings: Vec<_> = self.shards().group(access.shard)?.view(|machine| {
+            let ids = machine.keyring_ids(access.room, after, PAGE_MAX as usize);
+            ids.iter().filter_map(|id| machine.keyring(access.room, id, &readers)).collect()
+        });
+        check::cut(&mut keyrings, PAGE_MAX as usize, Message::encoded_len);
+        Ok(ListKeyringsResponse { keyrings })
+    }
+
+    /// The ids under which wraps for the caller are stored: that of its device, and that of its user key.
+    fn readers_of(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
+        let (user, device) = caller.user()?;
+        Ok([device, stand_in_device(&self.known_user(user)?.user_key)])
+    }
+}
+
+fn optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
+    (!bytes.is_empty()).then(|| check::key(what, bytes)).transpose()
+}

@@ -1,0 +1,174 @@
+//! Gives stored keyrings to more readers: to a new device of this user, or to a member of a room. It happens only when
+//! the user asks for it, never because a node does.
+
+use bytes::Bytes;
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{AddWrapsRequest, ListKeyringsRequest};
+
+use super::{Sealer, State};
+use crate::e2e::keyring::{Giver, Keyring, Reader};
+use crate::e2e::roster::Roster;
+use crate::platform::Platform;
+use crate::{Error, ErrorCode, RoomKey};
+
+/// Counts of the keyrings that a device was given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SharedKeyrings {
+    /// Number of rooms with keyrings.
+    pub rooms: usize,
+    /// Number of keyrings that the device was given.
+    pub keyrings: usize,
+    /// Number of keyrings from this user's memberships that the giving device cannot open itself. Another device may.
+    pub unreadable: usize,
+}
+
+/// A walk through the keyrings of a room, a page at a time.
+pub(super) struct Walk {
+    room: RoomId,
+    after: Option<[u8; 32]>,
+    /// The roster events of the keyrings that did not open.
+    pub unopened: Vec<[u8; 32]>,
+}
+
+impl Walk {
+    /// A walk from the first keyring on.
+    pub fn new(room: RoomId) -> Self {
+        Self { room, after: None, unopened: Vec::new() }
+    }
+}
+
+/// The roster event that a keyring was made under.
+fn head_of(keyring: &Keyring) -> [u8; 32] {
+    keyring.terms().roster_hash[..].try_into().unwrap_or_default()
+}
+
+impl<P: Platform> Sealer<P> {
+    /// The keyrings of the next page that this device can open; `None` after the last page.
+    pub(super) async fn next_keyrings(&self, walk: &mut Walk) -> Result<Option<Vec<Keyring>>, Error> {
+        let after = walk.after.map(|id| Bytes::copy_from_slice(&id)).unwrap_or_default();
+        let page =
+            self.client.keyrings(ListKeyringsRequest { room: Some(RoomKey::from(walk.room).wire()), after }).await?;
+        let last = page.last().and_then(|stored| stored.keyring.as_ref()).map(|signed| signed.payload_hash());
+        if last <= walk.after {
+            return Ok(None);
+        }
+        walk.after = last;
+
+        let mut keyrings = Vec::new();
+        for stored in &page {
+            match self.unlock(stored).await? {
+                // A node must not make this device pass on the keyring of another room.
+                Ok(keyring) => keyrings.extend((keyring.locked.verified.room == walk.room).then_some(keyring)),
+                Err(_) => {
+                    let signed =
+                        stored.keyring.as_ref().and_then(|it| it.decode_unverified::<unibus_proto::v1::Keyring>().ok());
+                    let terms = signed.and_then(|keyring| keyring.terms).unwrap_or_default();
+                    walk.unopened.extend(<[u8; 32]>::try_from(&terms.roster_hash[..]));
+                }
+            }
+        }
+        Ok(Some(keyrings))
+    }
+
+    /// Wraps the chosen keyrings of a room for readers, and returns the number of those keyrings.
+    async fn give(
+        &self,
+        walk: &mut Walk,
+        readers: &[Reader],
+        is_chosen: impl Fn(&Keyring) -> bool,
+    ) -> Result<usize, Error> {
+        let giver = Giver::new(self.client.identity());
+        let mut given = 0;
+        while let Some(mut keyrings) = self.next_keyrings(walk).await? {
+            keyrings.retain(&is_chosen);
+            given += keyrings.len();
+            for part in keyrings.chunks((WRAPS_PER_REQUEST_MAX / readers.len().max(1)).max(1)) {
+                let pairs = part.iter().flat_map(|keyring| readers.iter().map(move |reader| (keyring, reader)));
+                let wraps = pairs.filter_map(|(keyring, reader)| giver.wrap(keyring, reader)).collect();
+                self.client.add_wraps(AddWrapsRequest { room: Some(RoomKey::from(walk.room).wire()), wraps }).await?;
+            }
+        }
+        Ok(given)
+    }
+
+    /// Gives another device of this user every keyring that this device can open, in all rooms, so that it reads the
+    /// messages from before it was added. Repeating it is harmless.
+    pub async fn share_keyrings(&self, device: DeviceId) -> Result<SharedKeyrings, Error> {
+        let sibling = [self.sibling(device).await?];
+        let own = &self.client.identity().handle;
+        let fingerprint = sha256(self.client.identity().user_key.as_bytes());
+        let mut shared = SharedKeyrings::default();
+        for room in self.client.list_rooms(None).await? {
+            let Some((id, state)) = self.room_with_keyrings(&room).await? else { continue };
+            let mut walk = Walk::new(id);
+            match self.give(&mut walk, &sibling, |_| true).await {
+                Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => continue,
+                given => shared.keyrings += given?,
+            }
+            let was_member = |head: &&[u8; 32]| state.rosters[&id].member_after(own, head) == Some(fingerprint);
+            shared.unreadable += walk.unopened.iter().filter(was_member).count();
+            shared.rooms += 1;
+        }
+        Ok(shared)
+    }
+
+    /// Like [`listed_room`](Self::listed_room), but `None` unless nodes may keep keyrings of the room.
+    pub(super) async fn room_with_keyrings(
+        &self,
+        room: &unibus_proto::v1::Room,
+    ) -> Result<Option<(RoomId, State)>, Error> {
+        if !room.policy.is_some_and(|policy| policy.encrypt) {
+            return Ok(None);
+        }
+        Ok(self.listed_room(room).await?.filter(|(id, state)| state.rosters[id].may_have_keyrings()))
+    }
+
+    /// A live device of this user, by the list that the user has signed.
+    async fn sibling(&self, device: DeviceId) -> Result<Reader, Error> {
+        let identity = self.client.identity();
+        let known = self.acquaintances([&identity.handle]).await?;
+        let devices = self.devices(&identity.handle).await?;
+        let devices = devices.filter(|devices| devices.fingerprint == sha256(identity.user_key.as_bytes()));
+        let mut readers = Vec::new();
+        if let Some(devices) = devices {
+            let replaced = self.replaced_key(&identity.handle).await?;
+            self.meet(&known, std::slice::from_ref(&devices), replaced.as_ref()).await?;
+            readers = devices.readers(identity.user_key.as_bytes())?;
+        }
+        readers.into_iter().find(|reader| reader.device == device).ok_or_else(|| {
+            let message = format!(
+                "share keyrings: device {device} is not an active device of {}; to see the devices, run: unibusctl device list",
+                identity.handle
+            );
+            Error::new(ErrorCode::DeviceNotFound, message)
+        })
+    }
+
+    /// Gives a member the keyrings that they may read: those of their membership, and those that the room's policy
+    /// shares. `earlier_key` includes memberships under a user key that was replaced. Returns the numbers of keyrings and
+    /// of readers.
+    pub(super) async fn give_to_member(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        user: &Handle,
+        earlier_key: bool,
+    ) -> Result<(usize, usize), Error> {
+        let mut readers = self.read_audience(state, room).await?.readers;
+        readers.retain(|reader| reader.user == *user);
+        let roster: &Roster = &state.rosters[&room];
+        let current = roster.members().into_iter().find(|(member, _)| member == user).map(|(_, key)| key);
+        if readers.is_empty() {
+            return Ok((0, 0));
+        }
+        let may_read = |keyring: &Keyring| {
+            let head = head_of(keyring);
+            let was_member = roster.member_after(user, &head).is_some_and(|key| earlier_key || Some(key) == current);
+            was_member || (roster.policy().share_history && roster.shares(&head))
+        };
+        Ok((self.give(&mut Walk::new(room), &readers, may_read).await?, readers.len()))
+    }
+}

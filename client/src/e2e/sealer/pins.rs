@@ -1,0 +1,152 @@
+//! The room that each subject stands for. A subject that once stood for an encrypted room must stand for the same one,
+//! until an admin of that room signs its removal or its successor. Otherwise a node could redirect secrets.
+
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::Subject;
+
+use super::{Sealer, State, rosters};
+use crate::e2e::Trust;
+use crate::e2e::roster::{Lineage, Roster};
+use crate::platform::Platform;
+use crate::{Error, ErrorCode, Situation};
+
+/// The record of the room that a subject stands for.
+pub(super) fn room_place(subject: &str) -> String {
+    format!("room/{subject}")
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Checks the room that nodes name for a subject against the trust file and the store, and remembers an encrypted
+    /// one, whose roster must be in `state`.
+    pub(super) async fn pin(
+        &self,
+        state: &mut State,
+        subject: &Subject,
+        id: RoomId,
+        is_encrypted: bool,
+    ) -> Result<(), Error> {
+        let store = self.store().await?;
+        self.check_trusted(state, subject, id, is_encrypted).await?;
+        let place = room_place(subject.as_str());
+        let mut known: Option<RoomId> = match state.rooms.get(subject.as_str()) {
+            Some(known) => Some(*known),
+            None if store.exists() => {
+                self.read(|records| records.get::<String>(&place)).await?.and_then(|id| id.parse().ok())
+            }
+            None => None,
+        };
+        if let Some(other) = known.filter(|known| *known != id)
+            && self.replace(state, subject.as_str(), other, id).await?
+        {
+            known = None;
+        }
+
+        let is_signed_encrypted = state.rosters.get(&id).is_some_and(|roster| roster.policy().encrypt);
+        if let Some(known) = known.or(is_signed_encrypted.then_some(id)).filter(|known| *known != id || !is_encrypted) {
+            let message = format!(
+                "{subject}: when this device last used this subject, it was the encrypted room {known}, but a node now \
+                 reports it as {} room {id}. The node shows no signature of an admin who removed the original room, so \
+                 it may be trying to redirect your messages; nothing was sent. Tell the cluster's admins",
+                if is_encrypted { "the encrypted" } else { "the plaintext" }
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        if !is_encrypted {
+            return Ok(());
+        }
+
+        let signed = state.rosters.get(&id).map_or("", Roster::subject);
+        if signed != subject.as_str() {
+            let message = format!(
+                "{subject}: a node reports that this subject belongs to room {id}, but that room was created as \
+                 {signed:?}. The node may be trying to redirect your messages, so nothing was sent; tell the cluster's \
+                 admins"
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        if known.is_none() {
+            self.put(&place, &id.to_string()).await?;
+        }
+        state.rooms.insert(subject.to_string(), id);
+        Ok(())
+    }
+
+    async fn check_trusted(
+        &self,
+        state: &mut State,
+        subject: &Subject,
+        id: RoomId,
+        is_encrypted: bool,
+    ) -> Result<(), Error> {
+        let trust = &self.shared.trust;
+        trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
+        let Some(pinned) = trust.room(subject) else { return Ok(()) };
+        let agrees = match pinned.id() == id {
+            true => is_encrypted,
+            false => {
+                self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?
+                    || self.is_removed(state, pinned.id()).await?
+            }
+        };
+        if agrees { Ok(()) } else { Err(Trust::redirected(pinned, id, is_encrypted)) }
+    }
+
+    /// Returns whether a subject stands for an encrypted room other than `id`, which no admin has replaced.
+    pub(super) async fn is_misbound(&self, state: &mut State, subject: &str, id: RoomId) -> Result<bool, Error> {
+        match state.rooms.get(subject).copied().filter(|known| *known != id) {
+            Some(other) => Ok(!self.replace(state, subject, other, id).await?),
+            None => Ok(false),
+        }
+    }
+
+    /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
+    /// later. A former member is not shown the removal. Returns whether the room was forgotten.
+    async fn replace(&self, state: &mut State, subject: &str, old: RoomId, new: RoomId) -> Result<bool, Error> {
+        let mut is_replaced = self.is_removed(state, old).await?;
+        if !is_replaced && let Some(lineage) = self.read(|records| rosters::lineage(records, old)).await? {
+            is_replaced = self.is_successor(state, subject, new, &lineage).await?;
+        }
+        if is_replaced {
+            self.let_go(state, subject, old).await?;
+        }
+        Ok(is_replaced)
+    }
+
+    /// Forgets that a subject stands for a room.
+    pub(super) async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<(), Error> {
+        self.change(|records| {
+            // Another program of this device may have pinned the successor already.
+            if records.get::<String>(&room_place(subject))? == Some(room.to_string()) {
+                records.remove(&room_place(subject));
+            }
+            rosters::forget(records, room);
+            Ok(())
+        })
+        .await?;
+        state.rooms.remove(subject);
+        self.shared.writers.lock().remove(&room);
+        Ok(())
+    }
+
+    /// Returns whether an admin has signed that a room is removed. A node cannot claim it: the event must continue the
+    /// roster that began with the creation that this device saw.
+    async fn is_removed(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
+        Ok(self.proven_roster(state, room).await?.is_some_and(Roster::is_closed))
+    }
+
+    async fn is_successor(&self, state: &mut State, subject: &str, room: RoomId, of: &Lineage) -> Result<bool, Error> {
+        if !state.rosters.contains_key(&room) {
+            self.proven_roster(state, room).await?;
+        }
+        Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.succeeds(of)))
+    }
+
+    /// The current roster of a room; `None` if nodes show none, or none that is valid.
+    async fn proven_roster<'a>(&self, state: &'a mut State, room: RoomId) -> Result<Option<&'a Roster>, Error> {
+        match self.read_roster(state, room).await {
+            Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
+            Err(_) => Ok(None),
+            Ok(()) => Ok(state.rosters.get(&room)),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Reading under keyrings: a message names its keyring, nodes have that keyring's wrap for this device, and the keyring
+//! opens the ticket with the session's key. All of it stays in memory, within fixed bounds.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
+
+use super::reading::session_name;
+use super::{Sealer, State};
+use crate::e2e::Refusal;
+use crate::e2e::keyring::{Keyring, Locked};
+use crate::platform::Platform;
+use crate::{Error, Received, RoomKey};
+
+/// Keyrings that a reader remembers, and those of which it remembers that it cannot open them.
+const KEYRINGS_MAX: usize = 1_024;
+/// Sessions that a reader remembers, and their messages: about 20 MiB together. The replay of a message is detected only
+/// while its session is remembered.
+const SESSIONS_MAX: usize = 4_096;
+const SEEN_MAX: usize = 250_000;
+/// Messages between two counts of the remembered ones.
+const COUNT_EVERY: usize = 1_024;
+/// Pause before a keyring that did not open is fetched again.
+const FETCH_AGAIN: Duration = Duration::from_secs(1);
+
+/// The keys that a reader has taken from keyrings.
+#[derive(Default)]
+pub(super) struct Tickets {
+    keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
+    /// Keyrings that did not open, with the time of the attempt.
+    absent: BTreeMap<[u8; 32], Duration>,
+    /// The names of the loaded sessions, oldest first.
+    sessions: VecDeque<Vec<u8>>,
+    opened: usize,
+    has_dropped: bool,
+}
+
+impl State {
+    /// Counts a message under a keyring, and drops the oldest sessions once too much is remembered.
+    pub(super) fn count_opened(&mut self) {
+        let Tickets { sessions, opened, has_dropped, .. } = &mut self.tickets;
+        *opened += 1;
+        if !opened.is_multiple_of(COUNT_EVERY) {
+            return;
+        }
+        let mut seen: usize =
+            sessions.iter().filter_map(|name| self.openings.get(name)).map(|it| it.seen_count()).sum();
+        while (sessions.len() > SESSIONS_MAX || seen > SEEN_MAX)
+            && let Some(oldest) = sessions.pop_front()
+        {
+            seen -= self.openings.remove(&oldest).map_or(0, |session| session.seen_count());
+            *has_dropped = true;
+        }
+    }
+}
+
+fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
+    // Ids are hashes, so this drops an arbitrary one.
+    if map.len() >= KEYRINGS_MAX {
+        map.pop_first();
+    }
+    map.insert(id, value);
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Loads the session of a message from its ticket, or returns the reason why that is not possible.
+    pub(super) async fn open_ticket(
+        &self,
+        state: &mut State,
+        message: &Received,
+        sealed: &SealedBody,
+    ) -> Result<Result<(), Refusal>, Error> {
+        let (keyring, ticket) = match self.find_ticket(&mut state.tickets, message, sealed).await? {
+            Ok(found) => found,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let is_senders =
+            keyring.terms().device_id == message.device.0[..] && keyring.locked.verified.room == message.room_id;
+        let opened = keyring.session(self.client.cluster_id(), &sealed.session_id, &ticket);
+        let (true, Ok(mut session)) = (is_senders, opened) else { return Ok(Err(Refusal::BadCert)) };
+
+        let name = session_name(message, sealed);
+        if let Some(known) = state.openings.get_mut(&name) {
+            known.extend(session);
+            return Ok(Ok(()));
+        }
+        if state.tickets.has_dropped {
+            session.seen_from = message.sequence.0;
+        }
+        state.tickets.sessions.push_back(name.clone());
+        state.openings.insert(name, session);
+        Ok(Ok(()))
+    }
+
+    /// The keyring and the ticket of a message, from memory and the message itself, or else from nodes.
+    async fn find_ticket(
+        &self,
+        tickets: &mut Tickets,
+        message: &Received,
+        sealed: &SealedBody,
+    ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
+        let Ok(id) = <[u8; 32]>::try_from(&sealed.keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
+        let known = tickets.keyrings.get(&id).cloned();
+        if let Some(known) = known.clone().filter(|_| !sealed.ticket.is_empty()) {
+            return Ok(Ok((known, sealed.ticket.clone())));
+        }
+        let now = self.client.core.platform.now();
+        if tickets.absent.get(&id).is_some_and(|at| now - *at < FETCH_AGAIN) {
+            return Ok(Err(Refusal::KeyPending));
+        }
+
+        let request = GetKeyringRequest {
+            room: Some(RoomKey::from(message.room_id).wire()),
+            keyring_id: sealed.keyring_id.clone(),
+            session_id: if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() },
+        };
+        let answer = self.client.keyring(request).await?;
+        let ticket = if sealed.ticket.is_empty() { answer.ticket } else { sealed.ticket.clone() };
+        let keyring = match (known, &answer.keyring) {
+            (Some(known), _) => Ok(known),
+            (None, Some(stored)) if stored.keyring.as_ref().is_none_or(|it| it.payload_hash() != id) => {
+                Err(Refusal::BadCert)
+            }
+            (None, Some(stored)) => self.unlock(stored).await?.map(Arc::new),
+            (None, None) => Err(Refusal::KeyPending),
+        };
+        match &keyring {
+            Ok(keyring) if !tickets.keyrings.contains_key(&id) => {
+                self.back_up_keyring(keyring).await;
+                insert_bounded(&mut tickets.keyrings, id, keyring.clone());
+            }
+            Err(Refusal::KeyPending) => insert_bounded(&mut tickets.absent, id, self.client.core.platform.now()),
+            _ => {}
+        }
+        Ok(keyring.and_then(|keyring| if ticket.is_empty() { Err(Refusal::KeyPending) } else { Ok((keyring, ticket)) }))
+    }
+
+    /// Verifies a keyring, and opens it with its wraps or with a secret that was restored from the key backup.
+    pub(super) async fn unlock(&self, stored: &StoredKeyring) -> Result<Result<Keyring, Refusal>, Error> {
+        let cluster = self.client.cluster_id();
+        let Some(locked) = Locked::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
+        let secret = match locked.secret(self.client.identity(), cluster, &stored.wraps) {
+            Some(secret) => Some(secret),
+            None => self.restored_secret(&locked.verified.id).await?,
+        };
+        Ok(secret.and_then(|secret| locked.unlock(secret)).ok_or(Refusal::KeyPending))
+    }
+}

@@ -1,0 +1,138 @@
+//! The keyring with which this device writes in a room: derived from the verified audience, and stored on the nodes
+//! before a message uses it. Nodes refuse messages under an outdated keyring, so a writer never polls for changes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
+use unibus_proto::v1::PutKeyringRequest;
+
+use super::audience::Audience;
+use super::recipients::Recipient;
+use super::{Sealer, State};
+use crate::e2e::keyring::{Giver, Keyring, Reader};
+use crate::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// Rooms whose keyrings a program remembers. A forgotten one costs its next publisher one read.
+const WRITERS_MAX: usize = 1_024;
+/// Attempts to store a keyring; the readers may change again during each.
+const PUTS_MAX: u32 = 16;
+
+/// A stored keyring of this device.
+pub(super) struct Writer {
+    pub keyring: Keyring,
+    /// The devices that can open it.
+    pub readers: BTreeSet<String>,
+    /// The devices among them that need letters as well.
+    pub letter_readers: Vec<Recipient>,
+    /// Time at which the first of its readers expires, in milliseconds since the Unix epoch.
+    until_ms: u64,
+}
+
+impl Writer {
+    /// Returns whether messages may be sealed with a session in memory: no reader needs letters, and none has expired.
+    pub fn suffices(&self, now_ms: u64) -> bool {
+        self.letter_readers.is_empty() && now_ms < self.until_ms
+    }
+}
+
+impl<P: Platform> Sealer<P> {
+    /// The keyring that this program stored or found last in a room.
+    pub(super) fn known_writer(&self, room: RoomId) -> Option<Arc<Writer>> {
+        self.shared.writers.lock().get(&room).cloned()
+    }
+
+    /// Forgets a keyring that nodes have refused, unless another publisher has replaced it already.
+    pub(super) fn forget_writer(&self, room: RoomId, refused: &Arc<Writer>) {
+        let mut writers = self.shared.writers.lock();
+        if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, refused)) {
+            writers.remove(&room);
+        }
+    }
+
+    /// The keyring for the next messages of a room; `None` if the room has only letters.
+    pub(super) async fn writer(&self, room: RoomId) -> Result<Option<Arc<Writer>>, Error> {
+        let mut state = self.state.lock().await;
+        if !state.rosters.contains_key(&room) {
+            self.read_roster(&mut state, room).await?;
+        }
+        let now_ms = self.client.core.platform.wall_ms();
+        let has_audience = state.audience.as_ref().is_some_and(|audience| audience.room == room);
+        match self.known_writer(room).filter(|known| !has_audience && now_ms < known.until_ms) {
+            Some(known) => Ok(Some(known)),
+            None => self.renew_writer(&mut state, room).await,
+        }
+    }
+
+    /// Reads the audience of a room, and stores this device's keyring for it unless nodes have that already.
+    pub(super) async fn renew_writer(&self, state: &mut State, room: RoomId) -> Result<Option<Arc<Writer>>, Error> {
+        let mut puts = 0;
+        while state.rosters.get(&room).is_some_and(|roster| roster.uses_keyrings()) {
+            let audience = match state.audience.take().filter(|audience| audience.room == room) {
+                Some(audience) => audience,
+                None => self.read_audience(state, room).await?,
+            };
+            if !state.rosters[&room].uses_keyrings() {
+                break;
+            }
+            puts += 1;
+            match self.store_keyring(audience).await {
+                Err(error) if error.code == ErrorCode::EpochStale && puts < PUTS_MAX => {}
+                stored => return stored.map(Some),
+            }
+        }
+        self.shared.writers.lock().remove(&room);
+        Ok(None)
+    }
+
+    async fn store_keyring(&self, audience: Audience) -> Result<Arc<Writer>, Error> {
+        let Audience { room, terms, readers, letter_readers, stored } = audience;
+        let identity = self.client.identity();
+        let keyring = Keyring::derive(identity, self.client.cluster_id(), terms).ok_or_else(|| {
+            let message =
+                format!("room {room}: this device was added in another cluster; use an identity file of this one");
+            Error::new(ErrorCode::Invalid, message)
+        })?;
+        if stored != keyring.id()[..] {
+            self.put_keyring(&keyring, &readers).await?;
+        }
+        self.back_up_keyring(&keyring).await;
+
+        let expiries = readers.iter().map(|reader| reader.expires_ms).filter(|at_ms| *at_ms > 0);
+        let until_ms = expiries.min().unwrap_or(u64::MAX);
+        let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
+        let writer = Arc::new(Writer { keyring, readers, letter_readers, until_ms });
+        let mut writers = self.shared.writers.lock();
+        if writers.len() >= WRITERS_MAX {
+            writers.pop_first();
+        }
+        writers.insert(room, writer.clone());
+        Ok(writer)
+    }
+
+    /// Stores a keyring with a wrap for each reader but this device, which derives it.
+    async fn put_keyring(&self, keyring: &Keyring, readers: &[Reader]) -> Result<(), Error> {
+        let own = self.client.identity().device_id();
+        let giver = Giver::new(self.client.identity());
+        let mut rest = readers;
+        loop {
+            let (part, later) = rest.split_at(rest.len().min(WRAPS_PER_REQUEST_MAX));
+            rest = later;
+            // A member whose device has a malformed key does not hold up the others.
+            let wraps =
+                part.iter().filter(|reader| reader.device != own).filter_map(|reader| giver.wrap(keyring, reader));
+            let request = PutKeyringRequest {
+                keyring: Some(keyring.locked.signed.clone()),
+                actor: Some(keyring.locked.actor.clone()),
+                wraps: wraps.collect(),
+                has_more: !rest.is_empty(),
+            };
+            self.client.put_keyring(request).await?;
+            if rest.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+}

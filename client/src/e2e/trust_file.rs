@@ -1,0 +1,246 @@
+//! Trust files. A program without a disk meets every room and every user for the first time, and would believe whatever
+//! nodes show it. A trust file tells it what another device has seen. Nodes cannot keep such pins, because they could
+//! deny having them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::subject::{Subject, SubjectFilter};
+
+use super::roster::{Lineage, Roster};
+use super::trust::{Acquaintance, Devices};
+use crate::{Error, ErrorCode};
+
+const FORMAT: &str = "unibus.trust.v1";
+
+/// The advice of every error that contradicts a trust file.
+pub(super) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
+    out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
+    change, replace the trust file with the output of: unibusctl trust export";
+
+/// The content of a trust file: encrypted rooms and their members as a device has seen them, and subjects that must be
+/// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trust {
+    cluster: Option<ClusterId>,
+    rooms: BTreeMap<RoomId, PinnedRoom>,
+    subjects: BTreeMap<String, RoomId>,
+    users: BTreeMap<String, PinnedUser>,
+    rules: Vec<(SubjectFilter, Vec<Hash>)>,
+}
+
+/// A SHA-256 hash, in hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Hash(#[serde(with = "hex")] [u8; 32]);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PinnedRoom {
+    subject: String,
+    #[serde(with = "hex")]
+    id: [u8; 16],
+    creation: Hash,
+    anchor: Hash,
+    created_ms: u64,
+    admins: Vec<Hash>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PinnedUser {
+    fingerprint: Hash,
+    list_version: u64,
+    list_hash: Hash,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    filter: String,
+    #[serde(default)]
+    creators: Vec<Hash>,
+}
+
+/// Unknown fields are refused, since a misspelt rule would protect nothing.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    format: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster: Option<String>,
+    #[serde(default)]
+    encrypted: Vec<Rule>,
+    #[serde(default)]
+    rooms: Vec<PinnedRoom>,
+    #[serde(default)]
+    users: BTreeMap<String, PinnedUser>,
+}
+
+impl PinnedRoom {
+    /// The room's id.
+    pub fn id(&self) -> RoomId {
+        RoomId(self.id)
+    }
+
+    /// The facts by which its successor is recognised.
+    pub fn lineage(&self) -> Lineage {
+        Lineage { created_ms: self.created_ms, admins: self.admins.iter().map(|hash| hash.0).collect() }
+    }
+}
+
+fn contradiction(object: &str, what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {REMEDY}"))
+}
+
+impl Trust {
+    /// Parses the text of a trust file.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        let malformed = |problem: &dyn std::fmt::Display| {
+            let message = format!("trust file: {problem}; make a new one with: unibusctl trust export");
+            Error::new(ErrorCode::Invalid, message)
+        };
+        // The parser's own message may quote the text, which could be a secret that was given by mistake.
+        let file: File = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+            malformed(&format_args!(
+                "line {}, column {}: expected JSON of the format {FORMAT}",
+                error.line(),
+                error.column()
+            ))
+        })?;
+        if file.format != FORMAT {
+            return Err(malformed(&format_args!("it has another format, expected {FORMAT}")));
+        }
+
+        let cluster = file.cluster.map(|id| id.parse()).transpose().map_err(|error| malformed(&error))?;
+        let mut trust = Self { cluster, users: file.users, ..Self::default() };
+        for Rule { filter, creators } in file.encrypted {
+            trust.rules.push((filter.parse().map_err(|error| malformed(&error))?, creators));
+        }
+        file.rooms.into_iter().for_each(|room| trust.insert(room));
+        Ok(trust)
+    }
+
+    /// The text of the trust file.
+    pub fn to_text(&self) -> String {
+        let rule = |(filter, creators): &(SubjectFilter, Vec<Hash>)| Rule {
+            filter: filter.as_str().into(),
+            creators: creators.clone(),
+        };
+        let file = File {
+            format: FORMAT.into(),
+            cluster: self.cluster.map(|cluster| cluster.to_string()),
+            encrypted: self.rules.iter().map(rule).collect(),
+            rooms: self.rooms.values().cloned().collect(),
+            users: self.users.clone(),
+        };
+        serde_json::to_string_pretty(&file).expect("maps have text for keys") + "\n"
+    }
+
+    /// Refuses plaintext rooms under a filter, which also protects rooms that do not exist yet. If `creators` has
+    /// fingerprints of user keys, a room that is not pinned must have been created with one of those keys. Without
+    /// them, a node can still invent an encrypted room of which it is a member.
+    pub fn require_encryption(&mut self, filter: SubjectFilter, creators: Vec<[u8; 32]>) {
+        self.rules.retain(|(known, _)| *known != filter);
+        self.rules.push((filter, creators.into_iter().map(Hash).collect()));
+    }
+
+    /// A trust file for a cluster, with the rules of this one and no pins.
+    pub(super) fn renewed(&self, cluster: ClusterId) -> Self {
+        Self { cluster: Some(cluster), rules: self.rules.clone(), ..Self::default() }
+    }
+
+    /// Pins a room as its roster shows it.
+    pub(super) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
+        let Lineage { created_ms, admins } = roster.lineage();
+        self.insert(PinnedRoom {
+            subject: roster.subject().into(),
+            id: id.0,
+            creation: Hash(roster.creation().unwrap_or_default()),
+            anchor: Hash(roster.anchor().unwrap_or_default()),
+            created_ms,
+            admins: admins.into_iter().map(Hash).collect(),
+        });
+    }
+
+    fn insert(&mut self, room: PinnedRoom) {
+        self.subjects.insert(room.subject.clone(), room.id());
+        self.rooms.insert(room.id(), room);
+    }
+
+    /// Pins a user's key and device list.
+    pub(super) fn pin_user(&mut self, devices: &Devices) {
+        let pinned = PinnedUser {
+            fingerprint: Hash(devices.fingerprint),
+            list_version: devices.version,
+            list_hash: Hash(devices.hash),
+        };
+        self.users.insert(devices.user.to_string(), pinned);
+    }
+
+    /// The pinned room of a subject.
+    pub(super) fn room(&self, subject: &Subject) -> Option<&PinnedRoom> {
+        self.rooms.get(self.subjects.get(subject.as_str())?)
+    }
+
+    /// A pinned user.
+    pub(super) fn user(&self, user: &Handle) -> Option<Acquaintance> {
+        let pinned = self.users.get(user.as_str())?;
+        Some(Acquaintance::pinned(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
+    }
+
+    /// Refuses nodes of another cluster.
+    pub(super) fn check_cluster(&self, found: ClusterId) -> Result<(), Error> {
+        match self.cluster.filter(|expected| *expected != found) {
+            Some(expected) => Err(contradiction(
+                "trust file",
+                &format!("it is for cluster {expected}, but the nodes belong to cluster {found}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a room that breaks a rule. `roster` is `None` if nodes call the room plaintext.
+    pub(super) fn check_rules(&self, subject: &Subject, id: RoomId, roster: Option<&Roster>) -> Result<(), Error> {
+        for (filter, creators) in self.rules.iter().filter(|(filter, _)| filter.matches(subject)) {
+            let filter = filter.as_str();
+            let Some(roster) = roster else {
+                let what =
+                    format!("a node reports a plaintext room, but the trust file requires encryption under {filter}");
+                return Err(contradiction(subject.as_str(), &what));
+            };
+            if !(creators.is_empty() || creators.contains(&Hash(roster.creator())) || self.rooms.contains_key(&id)) {
+                let what =
+                    format!("the room was created with a user key that the trust file does not allow under {filter}");
+                return Err(contradiction(subject.as_str(), &what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a roster that contradicts the pins of its room.
+    pub(super) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
+        let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
+        if roster.creation() != Some(pinned.creation.0) {
+            return Err(contradiction(&pinned.subject, "the room's creation differs from the one in the trust file"));
+        }
+        if !roster.contains(&pinned.anchor.0) {
+            let what = "the room's membership history (roster) on the node lacks a change that the trust file records, such \
+                 as a member's removal";
+            return Err(contradiction(&pinned.subject, what));
+        }
+        Ok(())
+    }
+
+    /// The error for a subject that no longer stands for its pinned room, without proof that an admin wanted that.
+    pub(super) fn redirected(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
+        let kind = if is_encrypted { "encrypted" } else { "plaintext" };
+        let what = format!(
+            "the trust file pins the encrypted room {}, but a node reports the {kind} room {id}, and shows no signature of \
+             an admin who replaced the room",
+            pinned.id()
+        );
+        contradiction(&pinned.subject, &what)
+    }
+}

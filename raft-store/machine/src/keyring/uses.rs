@@ -1,0 +1,109 @@
+//! The keyrings and tickets that the messages of one batch use. A message is stored only if its keys are, and each key
+//! notes its last message, so that it stays as long as that message.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use unibus_proto::id::{DeviceId, RoomId};
+use unibus_proto::limits::KEYRING_BYTES_MAX;
+use unibus_proto::position::Sequence;
+use unibus_proto::row::{GroupRow, KeyringRow, RoomRow, TicketRow};
+use unibus_proto::v1::{KeyringTerms, SealedBody};
+
+use super::{collect, is_current, terms_of};
+use crate::key::Key;
+use crate::rows::{self, Rows};
+use crate::step::Step;
+
+/// The rows of a batch's keys, read once and written once.
+#[derive(Default)]
+pub(crate) struct KeyUses {
+    keyrings: BTreeMap<(RoomId, [u8; 32]), UsedKeyring>,
+}
+
+struct UsedKeyring {
+    row: KeyringRow,
+    terms: KeyringTerms,
+    is_changed: bool,
+    /// By session.
+    tickets: BTreeMap<[u8; 32], UsedTicket>,
+}
+
+struct UsedTicket {
+    row: TicketRow,
+    is_new: bool,
+}
+
+/// The keyring and the session of a seal; `None` if it names no keyring, or a malformed one.
+fn ids_of(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> {
+    Some((sealed.keyring_id[..].try_into().ok()?, sealed.session_id[..].try_into().ok()?))
+}
+
+impl KeyUses {
+    /// True if every current reader can get the key of a device's message from this shard, or if its key travels only
+    /// in letters.
+    pub(crate) fn are_stored<R: Rows>(
+        &mut self,
+        rows: &R,
+        group: &GroupRow,
+        (id, room): (RoomId, &RoomRow),
+        device: DeviceId,
+        sealed: &SealedBody,
+    ) -> bool {
+        let Some((keyring_id, session)) = ids_of(sealed) else { return sealed.keyring_id.is_empty() };
+        let keyring = match self.keyrings.entry((id, keyring_id)) {
+            Entry::Occupied(used) => used.into_mut(),
+            Entry::Vacant(place) => {
+                let Some(row) = rows::get::<KeyringRow>(rows, &Key::Keyring(id, keyring_id)) else { return false };
+                place.insert(UsedKeyring { terms: terms_of(&row), row, is_changed: false, tickets: BTreeMap::new() })
+            }
+        };
+        let is_own = keyring.terms.device_id == device.0[..];
+        if !(is_own && keyring.row.is_complete && is_current(&keyring.terms, group, room)) {
+            return false;
+        }
+
+        let needs_row = sealed.ticket.is_empty() || sealed.keeps_ticket;
+        if needs_row
+            && let Entry::Vacant(place) = keyring.tickets.entry(session)
+            && let Some(row) = rows::get(rows, &Key::Ticket(id, keyring_id, session))
+        {
+            place.insert(UsedTicket { row, is_new: false });
+        }
+        match sealed.ticket.len() {
+            0 => keyring.tickets.contains_key(&session),
+            bytes => bytes <= KEYRING_BYTES_MAX,
+        }
+    }
+
+    /// Notes a message that [`are_stored`](Self::are_stored) has accepted.
+    pub(crate) fn stored(&mut self, room: RoomId, sealed: &SealedBody, sequence: Sequence) {
+        let Some((keyring_id, session)) = ids_of(sealed) else { return };
+        let keyring = self.keyrings.get_mut(&(room, keyring_id)).expect("the message was checked");
+        keyring.is_changed = true;
+        keyring.row.is_idle = false;
+        keyring.row.end_sequence = sequence.0 + 1;
+
+        if sealed.keeps_ticket {
+            let row = || TicketRow { ticket: sealed.ticket.clone(), ..TicketRow::default() };
+            keyring.tickets.entry(session).or_insert_with(|| UsedTicket { row: row(), is_new: true });
+        }
+        if let Some(ticket) = keyring.tickets.get_mut(&session) {
+            ticket.row.is_idle = false;
+            ticket.row.end_sequence = sequence.0 + 1;
+        }
+    }
+
+    /// Writes the rows of the keys that stored messages have used.
+    pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
+        for ((room, id), keyring) in self.keyrings.into_iter().filter(|(_, keyring)| keyring.is_changed) {
+            rows::put(step.rows, &Key::Keyring(room, id), &keyring.row);
+            for (session, ticket) in keyring.tickets {
+                rows::put(step.rows, &Key::Ticket(room, id, session), &ticket.row);
+                if ticket.is_new {
+                    collect::watch_ticket(step, room, id, session);
+                }
+            }
+        }
+    }
+}
