@@ -1,21 +1,40 @@
 //! The front door: one handle that publishes to any room and reads it, encrypted or not.
 
-use std::collections::VecDeque;
+mod close;
+mod files;
+mod import;
+mod read;
+mod request;
+mod rooms;
+mod serve;
+mod subscribe;
+
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use unibus_proto::files::{Identity, Profile, config_dir, data_dir, profile_path};
-use unibus_proto::position::Sequence;
+use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::RoomPolicy;
+use unibus_proto::v1::{Room, RoomPolicy};
 
-use crate::e2e::{KeyStore, Opener, Refusal, Sealer, Seals, Trust};
+pub use files::{FileReader, FileWriter, StoredFile};
+pub use import::Importer;
+pub use read::{Entry, Page, Reader};
+pub use rooms::AddedMember;
+pub use serve::{Request, Service};
+pub use subscribe::{Messages, Subscribe};
+
+use crate::e2e::{KeyStore, Sealer, Seals, Trust};
 use crate::{
-    Client, ClientConfig, CreatedRoom, Error, ErrorCode, Item, ProfileNodes, PublisherBuilder, Received, RoomPublisher,
-    Start, SubscribeOptions, Subscription, TokioPlatform,
+    Client, ClientConfig, CreatedRoom, Error, ErrorCode, ProfileNodes, PublisherBuilder, RoomPublisher, TokioPlatform,
 };
+
+/// The state that all buses and publishers of one client share.
+#[derive(Default)]
+pub(crate) struct BusState {
+    pub pending: close::Pending,
+    lines: request::Lines,
+}
 
 /// A signed-in device of a user. Clones share the connections.
 ///
@@ -48,6 +67,15 @@ fn invalid(step: &str, why: impl Display) -> Error {
 
 fn subject(text: &str) -> Result<Subject, Error> {
     text.parse().map_err(|why| invalid(&format!("room {text:?}"), why))
+}
+
+/// Returns the filter that selects only this room.
+fn filter_of(subject: &Subject) -> SubjectFilter {
+    subject.as_str().parse().expect("a subject is a filter that selects itself")
+}
+
+fn room_id(room: &Room) -> Result<RoomId, Error> {
+    RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
 }
 
 impl Unibus {
@@ -102,7 +130,15 @@ impl Unibus {
         self.keys.fork()
     }
 
-    /// Returns the client underneath, which has users, members, grants, consumers and files.
+    /// Returns the client underneath, which has users, grants, consumers and the cluster's administration. Its reads
+    /// do not decrypt. The call does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let rooms = bus.client().list_rooms(None).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -113,18 +149,47 @@ impl Unibus {
 
     /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
     /// `ALREADY_EXISTS` if the subject is taken.
+    ///
+    /// Not cancel safe: a cancelled call may have created the room. [`ensure_room`](Self::ensure_room) can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.create_room("team.secrets").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
         let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
         self.client.create_room(&subject(room)?, policy).await
     }
 
     /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.secrets").await?;
+    /// publisher.send("hello").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn publisher(&self, room: &str) -> Result<RoomPublisher, Error> {
         self.publisher_with(room, |publisher| publisher).await
     }
 
     /// Opens a publisher with settings: a name, an earlier run to continue, a time limit. If earlier runs have
     /// published, the caller leaves out the first [`RoomPublisher::published_before`] messages.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher_with("ops.log", |publisher| publisher.named("import")).await?;
+    /// println!("skip {} messages", publisher.published_before());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn publisher_with(
         &self,
         room: &str,
@@ -135,247 +200,5 @@ impl Unibus {
         let room = self.client.room_to_publish((&subject).into()).await?;
         let seals = Seals::of_room(sealer, &subject, &room).await?;
         RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject).in_room(room))).await
-    }
-
-    /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
-    /// Without a `from_...` call the subscription begins with the next message that is published.
-    pub fn subscribe(&self, filter: &str) -> Subscribe {
-        Subscribe {
-            bus: self.clone(),
-            filter: filter.into(),
-            start: Start::Latest,
-            options: SubscribeOptions::default(),
-        }
-    }
-}
-
-/// A subscription that has not begun yet.
-#[must_use = "it begins when it is awaited"]
-pub struct Subscribe {
-    bus: Unibus,
-    filter: String,
-    start: Start,
-    options: SubscribeOptions,
-}
-
-impl Subscribe {
-    /// Begins with the oldest message that each room still has.
-    pub fn from_earliest(self) -> Self {
-        Self { start: Start::Earliest, ..self }
-    }
-
-    /// Begins with this sequence in each room.
-    pub fn from_sequence(self, sequence: u64) -> Self {
-        Self { start: Start::Sequence(Sequence(sequence)), ..self }
-    }
-
-    /// Begins at this position in each room.
-    pub fn start(self, start: Start) -> Self {
-        Self { start, ..self }
-    }
-
-    /// Replaces all options: a node, positions to resume from, a limit on waiting.
-    pub fn options(self, options: SubscribeOptions) -> Self {
-        Self { options, ..self }
-    }
-
-    /// Ends when the newest message that each room had at the moment of subscribing has been delivered.
-    pub fn until_end(mut self) -> Self {
-        self.options.until_end = true;
-        self
-    }
-
-    async fn open(self) -> Result<Messages, Error> {
-        let filter: SubjectFilter =
-            self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
-        let opener = Opener::new(self.bus.sealer()?);
-        opener.expect(&filter).await?;
-        let subscription = self.bus.client.subscribe(&filter, self.start, self.options).await?;
-        Ok(Messages::new(subscription, opener))
-    }
-}
-
-impl IntoFuture for Subscribe {
-    type Output = Result<Messages, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        self.open().boxed()
-    }
-}
-
-/// Most items that are opened at a time, and bytes of their bodies.
-const TOGETHER_MAX: usize = 512;
-const TOGETHER_BYTES_MAX: usize = 4 << 20;
-
-/// Result of a step.
-struct Left {
-    opener: Opener,
-    opened: Vec<(Item, Option<Refusal>)>,
-    /// Items that an error kept from being opened, to be tried again.
-    rest: Vec<Item>,
-    failed: Option<Error>,
-}
-
-/// A running subscription. When its node dies it continues at another one, without a gap or a duplicate.
-pub struct Messages {
-    subscription: Subscription<TokioPlatform>,
-    /// `None` while a step uses it.
-    opener: Option<Opener>,
-    /// The current step, which opens items or saves which messages were seen. It must run to its end, so it stays
-    /// here when a caller drops its future.
-    step: Option<BoxFuture<'static, Left>>,
-    /// Items as they were received, and opened ones.
-    received: Vec<Item>,
-    opened: VecDeque<(Item, Option<Refusal>)>,
-    /// An error that follows the opened items.
-    failed: Option<Error>,
-    has_ended: bool,
-}
-
-impl Messages {
-    fn new(subscription: Subscription<TokioPlatform>, opener: Opener) -> Self {
-        Self {
-            subscription,
-            opener: Some(opener),
-            step: None,
-            received: Vec::new(),
-            opened: VecDeque::new(),
-            failed: None,
-            has_ended: false,
-        }
-    }
-
-    /// Returns the next message, or `None` at the end of a subscription with [`until_end`](Subscribe::until_end). A
-    /// message that cannot be opened is an error with its reason, and the next call continues after it.
-    ///
-    /// Cancel safe.
-    pub async fn next(&mut self) -> Option<Result<Received, Error>> {
-        loop {
-            return Some(match self.next_item().await? {
-                Ok((Item::Message(message), None)) => Ok(message),
-                Ok((Item::Message(message), Some(refusal))) => {
-                    let (subject, sequence) = (&message.subject, message.sequence);
-                    let text = format!(
-                        "the message with sequence number {sequence} in room {subject} cannot be decrypted \
-                         or verified: {refusal} [{}]",
-                        refusal.as_str()
-                    );
-                    Err(Error::new(ErrorCode::Corrupt, text))
-                }
-                Ok(_) => continue,
-                Err(error) => Err(error),
-            });
-        }
-    }
-
-    /// Returns the next item, which may also be a change of members or the end of stored messages. If a message
-    /// cannot be opened, the reason comes with it, and its body is as the node delivered it.
-    ///
-    /// Cancel safe.
-    pub async fn next_item(&mut self) -> Option<Result<(Item, Option<Refusal>), Error>> {
-        loop {
-            self.end_step().await;
-            if let Some(opened) = self.opened.pop_front() {
-                return Some(Ok(opened));
-            }
-            if let Some(error) = self.failed.take() {
-                return Some(Err(error));
-            }
-            self.receive_ready();
-            if !self.received.is_empty() {
-                self.open_received();
-            } else if self.failed.is_none() {
-                // Messages that arrived together are saved as seen with one write.
-                if self.opener.as_ref().is_some_and(Opener::has_opened) {
-                    self.save();
-                } else if self.has_ended {
-                    return None;
-                } else {
-                    let received = self.subscription.next().await;
-                    self.note(received);
-                }
-            }
-        }
-    }
-
-    /// Returns whether an item has already arrived. A program that buffers its output writes it out before it waits
-    /// for more.
-    pub fn has_more(&mut self) -> bool {
-        self.receive_ready();
-        !(self.opened.is_empty() && self.received.is_empty())
-    }
-
-    /// Saves which messages were seen. Call it before the program ends, if it does not read until the end: a device
-    /// takes a message of a room that stores nothing only once.
-    pub async fn finish(mut self) -> Result<(), Error> {
-        self.end_step().await;
-        match self.opener {
-            Some(mut opener) => opener.finish().await,
-            None => Ok(()),
-        }
-    }
-
-    async fn end_step(&mut self) {
-        if let Some(step) = &mut self.step {
-            let Left { opener, opened, rest, failed } = step.await;
-            self.step = None;
-            self.opener = Some(opener);
-            self.opened.extend(opened);
-            self.received.splice(..0, rest);
-            self.failed = self.failed.take().or(failed);
-        }
-    }
-
-    /// Takes the items that have already arrived, up to a limit.
-    fn receive_ready(&mut self) {
-        let size = |item: &Item| if let Item::Message(message) = item { message.body.len() } else { 0 };
-        let mut bytes: usize = self.received.iter().map(size).sum();
-        while self.received.len() < TOGETHER_MAX
-            && bytes < TOGETHER_BYTES_MAX
-            && self.failed.is_none()
-            && !self.has_ended
-        {
-            let Some(received) = self.subscription.next().now_or_never() else { return };
-            self.note(received);
-            bytes += self.received.last().map_or(0, size);
-        }
-    }
-
-    fn note(&mut self, received: Option<Result<Item, Error>>) {
-        match received {
-            Some(Ok(item)) => self.received.push(item),
-            Some(Err(error)) => self.failed = Some(error),
-            None => self.has_ended = true,
-        }
-    }
-
-    fn open_received(&mut self) {
-        let Some(mut opener) = self.opener.take() else { return };
-        let items = std::mem::take(&mut self.received);
-        let step = async move {
-            opener.open_ahead(&items).await;
-            let (mut opened, mut items) = (Vec::with_capacity(items.len()), items.into_iter());
-            while let Some(item) = items.next() {
-                match opener.open(item.clone()).await {
-                    Ok(item) => opened.push(item),
-                    Err(error) => {
-                        let rest = std::iter::once(item).chain(items).collect();
-                        return Left { opener, opened, rest, failed: Some(error) };
-                    }
-                }
-            }
-            Left { opener, opened, rest: Vec::new(), failed: None }
-        };
-        self.step = Some(step.boxed());
-    }
-
-    fn save(&mut self) {
-        let Some(mut opener) = self.opener.take() else { return };
-        let step = async move {
-            let failed = opener.finish().await.err();
-            Left { opener, opened: Vec::new(), rest: Vec::new(), failed }
-        };
-        self.step = Some(step.boxed());
     }
 }

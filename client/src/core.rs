@@ -14,6 +14,7 @@ use unibus_proto::id::{ClusterId, DeviceId, GroupId};
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
 
+use crate::bus::BusState;
 use crate::config::ClientConfig;
 use crate::event::Events;
 use crate::failover::{Deadline, Failover};
@@ -44,6 +45,7 @@ pub(crate) struct Core<P: Platform> {
     pub tokens: Tokens,
     pub events: Events,
     pub lanes: Lanes,
+    pub bus: BusState,
     /// The version of the caller's device list, with the time at which it was read.
     pub list_version: Mutex<Option<(Duration, u64)>>,
     nodes: Mutex<NodeBook>,
@@ -106,6 +108,7 @@ impl<P: Platform> Core<P> {
             tokens: Tokens::default(),
             events: Events::default(),
             lanes: Lanes::default(),
+            bus: BusState::default(),
             list_version: Mutex::default(),
             nodes: Mutex::new(nodes),
             told: Mutex::default(),

@@ -1,6 +1,7 @@
 //! The Rust SDK of unibus.
 //!
-//! [`Unibus`] is the way in: it publishes to any room and reads it, encrypted or not.
+//! [`Unibus`] is the way in: it has rooms and members, publishing, subscriptions, requests, services and files, and
+//! it encrypts and decrypts wherever a room needs that.
 //!
 //! ```no_run
 //! # async fn tour() -> Result<(), unibus_client::Error> {
@@ -21,7 +22,8 @@
 //! ```
 //!
 //! The [`Client`] underneath talks to whichever node works. Every call is safe to repeat, so the SDK repeats it elsewhere
-//! when a node dies, and asks [`ErrorCode`] whether that helps. It has users, members, grants, consumers and files.
+//! when a node dies, and asks [`ErrorCode`] whether that helps. It has users, grants, consumers and the cluster's
+//! administration.
 //!
 //! See also [`Publisher`] for many messages at a time, [`Subscription`], and [`ClientEvent`] for what happens
 //! behind the calls. Everything is generic over a [`Platform`], so that the simulator drives this very code with its
@@ -53,6 +55,7 @@ mod nodes;
 mod platform;
 mod profile_nodes;
 mod publish;
+mod remedy;
 mod request;
 mod room_publisher;
 mod rooms;
@@ -65,7 +68,10 @@ mod users;
 
 pub use backup::Backup;
 pub use blob::{BlobReader, BlobWriter};
-pub use bus::{Messages, Subscribe, Unibus};
+pub use bus::{
+    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,
+    Subscribe, Unibus,
+};
 pub use client::Client;
 pub use config::ClientConfig;
 pub use consumer::{Consumer, Fetched};

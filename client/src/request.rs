@@ -28,16 +28,17 @@ use unibus_proto::subject::Subject;
 use crate::e2e::{Opener, Sealer, Seals};
 use crate::platform::{Platform, random, timeout};
 use crate::{
-    Client, Error, ErrorCode, Item, Message, Publisher, Received, Start, SubscribeOptions, Subscription, TokioPlatform,
+    Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, Start, SubscribeOptions, Subscription,
+    TokioPlatform,
 };
 
-const ASK: &str = "unibus-ask";
-const OFFER: &str = "unibus-offer";
-const REQUEST: &str = "unibus-request";
-const REPLY: &str = "unibus-reply";
-const PART: &str = "unibus-part";
-const OFFSET: &str = "unibus-offset";
-const TO: &str = "unibus-to";
+pub(crate) const ASK: &str = "unibus-ask";
+pub(crate) const OFFER: &str = "unibus-offer";
+pub(crate) const REQUEST: &str = "unibus-request";
+pub(crate) const REPLY: &str = "unibus-reply";
+pub(crate) const PART: &str = "unibus-part";
+pub(crate) const OFFSET: &str = "unibus-offset";
+pub(crate) const TO: &str = "unibus-to";
 const FAILED: &str = "unibus-failed";
 
 /// First and longest pause before a message is repeated; each pause is twice the one before. The time that an
@@ -45,18 +46,19 @@ const FAILED: &str = "unibus-failed";
 const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 const REQUEST_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Time for which an offer is valid: a requester that has not taken it by then has taken another one, or is gone.
-const OFFER_STANDS: Duration = Duration::from_millis(200);
+pub(crate) const OFFER_STANDS: Duration = Duration::from_millis(200);
 /// Time for a message and its answer to travel, in latencies of a publish: up, between nodes and down, both ways.
 const TRAVEL_LATENCIES: u32 = 4;
 /// Maximum of that time: 300 ms on each of those paths. A slower publish was large, or met a failover.
 const TRAVEL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Requesters that are remembered. The latest is served first; forgotten ones ask again.
-const ASKED_MAX: usize = 256;
+pub(crate) const ASKED_MAX: usize = 256;
 /// Answers kept for repetition, and requests known to be done: more than arrive while a request is repeated.
 const ANSWERS_KEPT: usize = 32;
 const DONE_KEPT: usize = 65_536;
 
-type Heard = (&'static str, RequestId, Received);
+/// A message of the protocol, with its kind and the id of its request.
+pub(crate) type Heard = (&'static str, RequestId, Received);
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,19 +79,30 @@ pub struct Asked {
 
 /// The answers that a replier has given.
 #[derive(Default)]
-struct Answers {
+pub(crate) struct Answers {
     by_request: BTreeMap<RequestId, Message>,
     /// Oldest first.
     order: VecDeque<RequestId>,
+    /// Number of answers that are kept in addition to [`ANSWERS_KEPT`].
+    extra: usize,
 }
 
 impl Answers {
-    fn keep(&mut self, to: RequestId, answer: Message) {
+    /// Creates the memory of a replier with parallel handlers, whose answers may all be lost at once.
+    pub fn for_handlers(parallel: usize) -> Self {
+        Self { extra: parallel.min(DONE_KEPT), ..Self::default() }
+    }
+
+    pub fn get(&self, to: RequestId) -> Option<&Message> {
+        self.by_request.get(&to)
+    }
+
+    pub fn keep(&mut self, to: RequestId, answer: Message) {
         if self.by_request.insert(to, answer).is_some() {
             return;
         }
         self.order.push_back(to);
-        if let Some(old) = self.order.len().checked_sub(ANSWERS_KEPT + 1) {
+        if let Some(old) = self.order.len().checked_sub(ANSWERS_KEPT + self.extra + 1) {
             self.by_request.insert(self.order[old], failed("it was answered, but the answer is no longer kept"));
         }
         if self.order.len() > DONE_KEPT
@@ -101,12 +114,40 @@ impl Answers {
 }
 
 /// The expected time until the answer to a message arrives, by the latency of publishing it.
-fn travel_time(latency: Duration) -> Duration {
+pub(crate) fn travel_time(latency: Duration) -> Duration {
     TRAVEL_TIME_MAX.min(TRAVEL_LATENCIES * latency)
 }
 
-fn failed(why: impl Into<String>) -> Message {
+pub(crate) fn failed(why: impl Into<String>) -> Message {
     Message::new(why.into()).header(FAILED, "true")
+}
+
+/// Recognises a message of the protocol.
+pub(crate) fn heard(message: Received) -> Option<Heard> {
+    let id = |kind| Some((kind, message.header(kind)?.parse().ok()?));
+    let (kind, id) = [ASK, OFFER, REQUEST, REPLY, PART].into_iter().find_map(id)?;
+    Some((kind, id, message))
+}
+
+/// Ignores the failure to publish a message that the protocol repeats, or asks for again.
+pub(crate) fn unless_repeatable(sent: Result<Ack, Error>) -> Result<(), Error> {
+    match sent {
+        Err(error) if error.is_transient() || error.outcome == Outcome::Unknown => Ok(()),
+        answer => answer.map(drop),
+    }
+}
+
+/// A requester's access to its room, which it may have to itself or share with other requests.
+pub(crate) trait Exchange {
+    type Platform: Platform;
+
+    fn platform(&self) -> &Self::Platform;
+    /// Publishes a message of a request.
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
+    /// Returns the next message of the protocol, or `None` if none arrives by `until`.
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error>;
+    /// Returns whether a message has arrived in part.
+    fn is_downloading(&self) -> bool;
 }
 
 /// Both directions of a room.
@@ -133,10 +174,7 @@ impl<P: Platform> Talk<P> {
     /// Publishes a message of a request. One that may not have arrived is repeated, or asked for again.
     async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
-        match self.seals.send(&self.publisher, message).await {
-            Err(error) if error.is_transient() || error.outcome == Outcome::Unknown => Ok(()),
-            answer => answer.map(drop),
-        }
+        unless_repeatable(self.seals.send(&self.publisher, message).await)
     }
 
     /// The next message that belongs to a request, with its kind and request id. `None` if none arrives by `until`.
@@ -151,43 +189,112 @@ impl<P: Platform> Talk<P> {
             let ended = || Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one");
             // A message that was taken is handled, however long its key takes.
             let (Item::Message(message), None) = self.opener.open(next.ok_or_else(ended)??).await? else { continue };
-            let id = |kind| Some((kind, message.header(kind)?.parse().ok()?));
-            if let Some((kind, id)) = [ASK, OFFER, REQUEST, REPLY, PART].into_iter().find_map(id) {
-                return Ok(Some((kind, id, message)));
+            if let Some(heard) = heard(message) {
+                return Ok(Some(heard));
             }
         }
+    }
+}
+
+impl<P: Platform> Exchange for Requester<P> {
+    type Platform = P;
+
+    fn platform(&self) -> &P {
+        &self.0.platform
     }
 
-    /// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
-    async fn ask(
-        &mut self,
-        (kind, id, message): (&str, RequestId, Message),
-        (mut pause, pause_max): (Duration, Duration),
-        ends: Duration,
-        mut wants: impl FnMut(&str, &Received) -> bool,
-    ) -> Result<Option<Received>, Error> {
-        let platform = self.platform.clone();
-        let mut is_due = true;
-        while platform.now() < ends {
-            let begun = platform.now();
-            if is_due {
-                let said = self.say(kind, id, message.clone());
-                timeout(&platform, ends.saturating_sub(begun), said).await.transpose()?;
-            }
-            let latency = platform.now() - begun;
-            // The receiver of a large message needs about as long for it as the sender did.
-            let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
-            while let Some((kind, of, heard)) = self.hear(Some(again)).await? {
-                if of == id && wants(kind, &heard) {
-                    return Ok(Some(heard));
-                }
-            }
-            // The message that is arriving may be the answer.
-            is_due = !self.subscription.is_downloading();
-            pause = pause_max.min(2 * pause);
-        }
-        Ok(None)
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        self.0.say(kind, id, message).await
     }
+
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
+        self.0.hear(Some(until)).await
+    }
+
+    fn is_downloading(&self) -> bool {
+        self.0.subscription.is_downloading()
+    }
+}
+
+/// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
+async fn ask(
+    exchange: &mut impl Exchange,
+    (kind, id, message): (&'static str, RequestId, Message),
+    (mut pause, pause_max): (Duration, Duration),
+    ends: Duration,
+    mut wants: impl FnMut(&str, &Received) -> bool,
+) -> Result<Option<Heard>, Error> {
+    let platform = exchange.platform().clone();
+    let mut is_due = true;
+    while platform.now() < ends {
+        let begun = platform.now();
+        if is_due {
+            let said = exchange.say(kind, id, message.clone());
+            timeout(&platform, ends.saturating_sub(begun), said).await.transpose()?;
+        }
+        let latency = platform.now() - begun;
+        // The receiver of a large message needs about as long for it as the sender did.
+        let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
+        while let Some((kind, of, heard)) = exchange.hear(again).await? {
+            if of == id && wants(kind, &heard) {
+                return Ok(Some((kind, id, heard)));
+            }
+        }
+        // The message that is arriving may be the answer.
+        is_due = !exchange.is_downloading();
+        pause = pause_max.min(2 * pause);
+    }
+    Ok(None)
+}
+
+/// Asks for a free replier until `ends`, and returns the first offer. `patience` is only named in the error.
+pub(crate) async fn find_replier(
+    exchange: &mut impl Exchange,
+    id: RequestId,
+    ends: Duration,
+    patience: Duration,
+) -> Result<Heard, Error> {
+    let offer = ask(exchange, (ASK, id, Message::default()), ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
+    offer.ok_or_else(|| {
+        let message = format!(
+            "no replier offered to answer the request within {patience:?}: either no program is serving requests in \
+             this room, or all of them are busy, or the timeout is too short for the network; start a replier, or \
+             raise the timeout"
+        );
+        Error::new(ErrorCode::Overloaded, message)
+    })
+}
+
+/// Sends the question to the replier that made `offer`, and waits for its answer until `ends`.
+pub(crate) async fn put_question(
+    exchange: &mut impl Exchange,
+    offer: Heard,
+    question: Message,
+    ends: Duration,
+    patience: Duration,
+    mut show: impl FnMut(&[u8]),
+) -> Result<Reply, Error> {
+    let (_, id, Received { user, device, producer, .. }) = offer;
+    let request = (REQUEST, id, question.header(TO, producer.to_string()));
+    let mut shown: usize = 0;
+    let is_answer = |kind: &str, heard: &Received| {
+        let is_theirs = (heard.device, heard.producer) == (device, producer);
+        let continues = || heard.header(OFFSET).and_then(|at| at.parse().ok()) == Some(shown);
+        if is_theirs && kind == PART && continues() {
+            show(&heard.body);
+            shown += heard.body.len();
+        }
+        is_theirs && kind == REPLY
+    };
+    let answer = ask(exchange, request, REQUEST_AGAIN, ends, is_answer).await?;
+    let (_, _, message) = answer
+        .ok_or_else(|| Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}")))?;
+
+    let failed = message.header(FAILED).is_some();
+    if let Some(rest) = message.body.get(shown..).filter(|rest| !failed && !rest.is_empty()) {
+        show(rest);
+    }
+    Ok(Reply { failed, message })
 }
 
 /// Asks the repliers of a room, one question at a time.
@@ -217,6 +324,11 @@ impl<P: Platform> Client<P> {
         if !self.room(room).await?.policy.is_some_and(|policy| policy.persist) {
             return Ok(());
         }
+        self.check_no_consumers(room).await
+    }
+
+    /// Refuses a stored room that has consumers.
+    pub(crate) async fn check_no_consumers(&self, room: &Subject) -> Result<(), Error> {
         let (mine, others) = self.all_consumers(room).await?;
         if mine + others == 0 {
             return Ok(());
@@ -253,41 +365,14 @@ impl<P: Platform> Requester<P> {
         &mut self,
         question: impl Into<Message>,
         patience: Duration,
-        mut show: impl FnMut(&[u8]),
+        show: impl FnMut(&[u8]),
     ) -> Result<Reply, Error> {
-        let (question, talk) = (question.into(), &mut self.0);
+        let question = question.into();
         question.check()?;
-        let (id, ends) = (RequestId(random(&talk.platform)), talk.platform.now() + patience);
-        let ask = (ASK, id, Message::default());
-        let offer = talk.ask(ask, ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
-        let Some(Received { user, device, producer, .. }) = offer else {
-            let message = format!(
-                "no replier offered to answer the request within {patience:?}: either no program is serving requests \
-                 in this room, or all of them are busy, or the timeout is too short for the network; start a \
-                 replier, or raise the timeout"
-            );
-            return Err(Error::new(ErrorCode::Overloaded, message));
-        };
-        let request = (REQUEST, id, question.header(TO, producer.to_string()));
-        let mut shown: usize = 0;
-        let is_answer = |kind: &str, heard: &Received| {
-            let is_theirs = (heard.device, heard.producer) == (device, producer);
-            let continues = || heard.header(OFFSET).and_then(|at| at.parse().ok()) == Some(shown);
-            if is_theirs && kind == PART && continues() {
-                show(&heard.body);
-                shown += heard.body.len();
-            }
-            is_theirs && kind == REPLY
-        };
-        let answer = talk.ask(request, REQUEST_AGAIN, ends, is_answer).await?;
-        let message = answer.ok_or_else(|| {
-            Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}"))
-        })?;
-        let failed = message.header(FAILED).is_some();
-        if let Some(rest) = message.body.get(shown..).filter(|rest| !failed && !rest.is_empty()) {
-            show(rest);
-        }
-        Ok(Reply { failed, message })
+        let id = RequestId(random(&self.0.platform));
+        let ends = self.0.platform.now() + patience;
+        let offer = find_replier(self, id, ends, patience).await?;
+        put_question(self, offer, question, ends, patience, show).await
     }
 }
 
@@ -316,7 +401,7 @@ impl<P: Platform> Replier<P> {
                     if message.header(TO) != Some(&self.me) {
                         continue;
                     }
-                    if let Some(answer) = self.answers.by_request.get(&id) {
+                    if let Some(answer) = self.answers.get(id) {
                         self.talk.say(REPLY, id, answer.clone()).await?;
                         continue;
                     }

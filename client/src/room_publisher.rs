@@ -35,13 +35,16 @@ impl RoomPublisher {
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
     /// stores nothing. After an error, open another publisher.
     pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
+        let _running = self.client.core.bus.pending.call().await;
         self.seals.send(&self.publisher, message.into()).await
     }
 
     /// Sends messages in order and returns their pending answers; waits while too many are in flight. Those of an
     /// encrypted room are already stored when this returns.
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        self.seals.enqueue(&self.publisher, messages).await
+        let _running = self.client.core.bus.pending.call().await;
+        let answers = self.seals.enqueue(&self.publisher, messages).await?;
+        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
     }
 
     /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
@@ -91,6 +94,7 @@ impl RoomPublisher {
     ///
     /// Other messages of this publisher may be sent at the same time.
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
+        let _running = self.client.core.bus.pending.call().await;
         if !self.seals.likes_many() {
             let publisher = self.keyed(key, kept)?.open().await?;
             let mut receipts = Vec::with_capacity(messages.len());

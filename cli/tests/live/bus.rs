@@ -1,12 +1,18 @@
 //! The front door of the SDK against a real node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+use tokio::sync::Barrier;
+use unibus_client::e2e::Refusal;
 use unibus_client::proto::files::{Identity, Profile};
-use unibus_client::proto::limits::PRODUCER_LIFETIME;
+use unibus_client::proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_client::proto::subject::Subject;
-use unibus_client::proto::v1::{RoomPolicy, RoomRetention};
-use unibus_client::{ErrorCode, ResumePoint, Unibus};
+use unibus_client::proto::v1::{RoomPolicy, RoomRetention, RoomRole};
+use unibus_client::{Entry, ErrorCode, Page, ResumePoint, Start, Unibus};
 
 use crate::node::{Node, until};
 
@@ -100,4 +106,177 @@ async fn publish_while_members_change(node: &Node, room: &str, name: Option<&str
     let last = bus.client().look_back(&subject, |_| true).await.unwrap().unwrap();
     assert!(last.number > 2, "nothing was refused: {last:?}");
     publisher.resume_point()
+}
+
+/// Longest wait for an answer; a healthy node needs milliseconds.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Runs a test with a bus of the node's admin.
+fn with_bus(test: impl AsyncFnOnce(&Node, Unibus)) {
+    let node = Node::start();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(Box::pin(async { test(&node, connect(&node).await).await }));
+}
+
+/// Adds the user bob, and signs him in.
+async fn add_bob(node: &Node) -> Unibus {
+    node.ok("identity new bob");
+    node.ok("user add bob --key bob.pub");
+    let profile = Profile::load(&node.path().join("config/unibus/profiles/dev.json")).unwrap();
+    let identity = Identity::load(&node.path().join("bob.identity")).unwrap();
+    Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap().keys_in(node.path().join("bob-keys"))
+}
+
+fn bodies(page: Page) -> Vec<Bytes> {
+    page.messages.into_iter().map(|opened| opened.into_message().unwrap().body).collect()
+}
+
+#[test]
+fn a_subscription_is_a_stream_and_a_range_is_read_in_pages() {
+    with_bus(async |_, bus| {
+        bus.create_room("team.secrets").await.unwrap();
+        let publisher = bus.publisher("team.secrets").await.unwrap();
+        let live = bus.subscribe("team.secrets").await.unwrap();
+        let sending = async {
+            for body in ["one", "two", "three"] {
+                publisher.send(body).await.unwrap();
+            }
+        };
+        let (streamed, ()) = tokio::join!(live.take(3).map(|message| message.unwrap()).collect::<Vec<_>>(), sending);
+        assert_eq!(streamed.iter().map(|message| &*message.body).collect::<Vec<_>>().concat(), b"onetwothree");
+
+        let first = bus.read("team.secrets", Start::Earliest, 2).await.unwrap();
+        let second = bus.read("team.secrets", Start::Sequence(first.next), 2).await.unwrap();
+        assert_eq!(bodies(first), ["one", "two"]);
+        assert_eq!(bodies(second), ["three"]);
+        let entry = bus.read_one("team.secrets", streamed[1].sequence.0).await.unwrap();
+        assert!(matches!(&entry, Entry::Message(opened) if opened.message.body == "two"), "{entry:?}");
+        assert!(matches!(bus.read_one("team.secrets", 0).await.unwrap(), Entry::Roster(_)));
+    });
+}
+
+#[test]
+fn a_missing_key_is_a_refusal_without_ciphertext_and_no_damage() {
+    with_bus(async |node, bus| {
+        let bob = add_bob(node).await;
+        bus.create_room("team.secrets").await.unwrap();
+        bus.publisher("team.secrets").await.unwrap().send("before bob").await.unwrap();
+        let added = bus.add_member("team.secrets", "bob", RoomRole::Member).await.unwrap();
+        assert_eq!(added.history, Ok(None));
+
+        let mut messages = bob.subscribe("team.secrets").from_earliest().until_end().await.unwrap();
+        let error = messages.next().await.unwrap().unwrap_err();
+        assert!(matches!(error.refusal(), Some(Refusal::KeyPending | Refusal::Withheld)), "{error}");
+        assert_eq!(error.code, ErrorCode::Forbidden);
+        assert!(messages.next().await.is_none());
+        let page = bob.read("team.secrets", Start::Earliest, 10).await.unwrap();
+        assert!(page.messages[0].refusal.is_some() && page.messages[0].message.body.is_empty(), "{page:?}");
+    });
+}
+
+#[test]
+fn rooms_are_found_or_ensured_and_members_come_and_go() {
+    with_bus(async |node, bus| {
+        let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+        assert_eq!(bus.room("team.chat").await.unwrap_err().code, ErrorCode::RoomNotFound);
+        assert!(bus.ensure_room("team.chat", policy).await.unwrap().created);
+        assert!(!bus.ensure_room("team.chat", policy).await.unwrap().created);
+        let other = bus.ensure_room("team.chat", RoomPolicy { encrypt: false, ..policy }).await;
+        assert_eq!(other.unwrap_err().code, ErrorCode::AlreadyExists);
+
+        let bob = add_bob(node).await;
+        assert_eq!(bob.ensure_room("team.chat", policy).await.unwrap_err().code, ErrorCode::AlreadyExists);
+        bus.add_member("team.chat", "bob", RoomRole::Member).await.unwrap().history.unwrap();
+        assert_eq!(bus.members("team.chat").await.unwrap().len(), 2);
+        bus.remove_member("team.chat", "bob").await.unwrap();
+        assert_eq!(bus.members("team.chat").await.unwrap().len(), 1);
+        bus.remove_room("team.chat").await.unwrap();
+        assert!(bus.room("team.chat").await.is_err());
+    });
+}
+
+#[test]
+fn a_file_comes_back_as_it_was_stored() {
+    with_bus(async |_, bus| {
+        bus.create_room("team.files").await.unwrap();
+        let content: Vec<u8> = (0..700_000_u32).map(|at| (at % 251) as u8).collect();
+        let stored = bus.put_file("team.files", "numbers.bin", &content[..]).await.unwrap();
+
+        let file = bus.get_file("team.files", stored.sequence.0).await.unwrap();
+        assert_eq!((file.name(), file.size()), ("numbers.bin", 700_000));
+        let pieces: Vec<Bytes> = file.into_stream().map(Result::unwrap).collect().await;
+        assert!(pieces.concat() == content);
+
+        let text = bus.publisher("team.files").await.unwrap().send("no file").await.unwrap();
+        assert_eq!(bus.get_file("team.files", text.sequence.0).await.err().unwrap().code, ErrorCode::Invalid);
+    });
+}
+
+#[test]
+fn concurrent_requests_are_handled_in_parallel() {
+    with_bus(async |node, bus| {
+        node.ok("room create rpc.echo --ephemeral");
+        // No handler ends before all eight run.
+        let all_running = Arc::new(Barrier::new(8));
+        let service = bus.serve("rpc.echo").await.unwrap().parallel(8).limit(8);
+        let serving = service.run(|request| {
+            let all_running = all_running.clone();
+            async move {
+                all_running.wait().await;
+                Ok::<_, String>(request.message.body)
+            }
+        });
+        let ask = async |number: u32| {
+            let reply = bus.request("rpc.echo", number.to_string(), PATIENCE).await.unwrap();
+            assert_eq!(reply.message.body, number.to_string());
+        };
+        let (answered, _) = tokio::join!(serving, join_all((0..8).map(ask)));
+        assert_eq!(answered, Ok(8));
+    });
+}
+
+#[test]
+fn a_service_outlives_an_answer_that_is_too_large_and_a_panic() {
+    with_bus(async |node, bus| {
+        node.ok("room create rpc.zeros --ephemeral");
+        let serving = bus.serve("rpc.zeros").await.unwrap().limit(4).run(|request| async move {
+            let size: usize = String::from_utf8_lossy(&request.message.body).parse().expect("a size");
+            Ok::<_, String>(vec![0; size])
+        });
+        let ask = async |question: String| bus.request("rpc.zeros", question, PATIENCE).await.unwrap();
+        let asking = async {
+            let at_limit = ask(BODY_BYTES_MAX.to_string()).await;
+            assert!(at_limit.failed || at_limit.message.body.len() == BODY_BYTES_MAX);
+            assert!(ask((BODY_BYTES_MAX + 1).to_string()).await.failed);
+            assert!(ask("no size".into()).await.failed);
+            assert_eq!(ask("3".into()).await.message.body, [0; 3][..]);
+        };
+        assert_eq!(tokio::join!(serving, asking).0, Ok(4));
+    });
+}
+
+#[test]
+fn requests_follow_a_subject_to_its_new_room() {
+    with_bus(async |node, bus| {
+        for _ in 0..2 {
+            node.ok("room create rpc.ping --ephemeral --plaintext");
+            let serving = bus.serve("rpc.ping").await.unwrap().limit(1).run(|_| async { Ok::<_, String>("pong") });
+            let asking = async { bus.request("rpc.ping", "ping", PATIENCE).await.unwrap() };
+            assert_eq!(tokio::join!(serving, asking).1.message.body, "pong");
+            bus.remove_room("rpc.ping").await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn close_waits_for_the_messages_of_a_dropped_publisher() {
+    with_bus(async |node, bus| {
+        node.ok("room create ops.log --plaintext");
+        let publisher = bus.publisher("ops.log").await.unwrap();
+        drop(publisher.enqueue(vec!["line".into(); 500]).await.unwrap());
+        drop(publisher);
+
+        bus.clone().close(PATIENCE).await.unwrap();
+        assert_eq!(bus.room("ops.log").await.unwrap().head, 500);
+    });
 }

@@ -216,6 +216,11 @@ impl<P: Platform> Subscription<P> {
         self.connection.as_ref().is_some_and(|connection| connection.watch.is_downloading())
     }
 
+    /// The progress of the current stream, for a task that does not own the subscription.
+    pub(crate) fn watch(&self) -> Option<Watch> {
+        self.connection.as_ref().map(|connection| connection.watch.clone())
+    }
+
     async fn advance(&mut self, patience: Option<Duration>) -> Result<(), Error> {
         self.connect(patience).await?;
         let Some(connection) = &mut self.connection else { return Ok(()) };

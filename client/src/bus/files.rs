@@ -1,0 +1,175 @@
+//! Files of any size. A file is stored in encrypted parts, followed by a message that names the parts and holds their
+//! key. No file is in memory as a whole.
+
+use bytes::Bytes;
+use futures::{Stream, stream};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_proto::position::Sequence;
+
+use super::{Entry, Unibus, invalid, room_id};
+use crate::{BlobReader, BlobWriter, Error, Message, Received, RoomPublisher, TokioPlatform};
+
+/// Bytes that are read from a source at a time: one part of a file.
+const READ_BYTES: usize = 256 << 10;
+
+/// A file that is stored in a room.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredFile {
+    /// The sequence of the message that names the file. Together with the room it identifies the file.
+    pub sequence: Sequence,
+    /// The size of the file in bytes.
+    pub size: u64,
+}
+
+/// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish).
+pub struct FileWriter<'a> {
+    publisher: &'a RoomPublisher,
+    parts: BlobWriter,
+}
+
+/// Downloads a file piece by piece.
+pub struct FileReader {
+    name: String,
+    size: u64,
+    parts: Box<BlobReader<TokioPlatform>>,
+}
+
+impl Unibus {
+    /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
+    ///
+    /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The parts of an
+    /// incomplete file stay in the room until retention deletes them.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let content = tokio::fs::File::open("report.pdf").await?;
+    /// let file = bus.put_file("team.chat", "report.pdf", content).await?;
+    /// println!("stored as team.chat/{}", file.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put_file(
+        &self,
+        room: &str,
+        name: &str,
+        mut content: impl AsyncRead + Unpin,
+    ) -> Result<StoredFile, Error> {
+        let publisher = self.publisher(room).await?;
+        let mut writer = self.begin_file(&publisher, name).await?;
+        let unread = |why| invalid(&format!("put {name} into {room}: read the content"), why);
+        let mut buffer = vec![0; READ_BYTES];
+        loop {
+            match content.read(&mut buffer).await.map_err(unread)? {
+                0 => return writer.finish().await,
+                read => writer.write(&buffer[..read]).await?,
+            }
+        }
+    }
+
+    /// Begins a file in the room of `publisher`, for a program that produces the content piece by piece.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.chat").await?;
+    /// let mut writer = bus.begin_file(&publisher, "totals.csv").await?;
+    /// writer.write(b"month,total\n").await?;
+    /// let file = writer.finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn begin_file<'a>(&self, publisher: &'a RoomPublisher, name: &str) -> Result<FileWriter<'a>, Error> {
+        let parts = self.client.write_blob(room_id(publisher.room())?, name).await?;
+        Ok(FileWriter { publisher, parts })
+    }
+
+    /// Begins to download the file that the message at `sequence` names. The error is `INVALID` if there is no file
+    /// at that sequence, and has a [refusal](Error::refusal) if the message cannot be decrypted.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut file = bus.get_file("team.chat", 42).await?;
+    /// while let Some(piece) = file.next().await? {
+    ///     println!("{} bytes of {}", piece.len(), file.name());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader, Error> {
+        let file = match self.read_one(room, sequence).await? {
+            Entry::Message(opened) => self.file_of(&opened.into_message()?)?,
+            Entry::Roster(_) | Entry::Absent => None,
+        };
+        let why = "found no file at this sequence, expected the sequence that storing the file returned";
+        file.ok_or_else(|| invalid(&format!("get the file {room}/{sequence}"), why))
+    }
+
+    /// Returns a reader for the file that a received message names, or `None` for an ordinary message. The call sends
+    /// nothing and does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut messages = bus.subscribe("team.chat").await?;
+    /// while let Some(message) = messages.next().await {
+    ///     if let Some(file) = bus.file_of(&message?)? {
+    ///         println!("{} has {} bytes", file.name(), file.size());
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader>, Error> {
+        let Some(blob) = message.blob() else { return Ok(None) };
+        let name = blob.name.clone();
+        let size = blob.size;
+        let parts = Box::new(self.client.read_blob(message.room_id, blob)?);
+        Ok(Some(FileReader { name, size, parts }))
+    }
+}
+
+impl FileWriter<'_> {
+    /// Appends bytes to the file, and waits while too many are in flight.
+    ///
+    /// Not cancel safe: drop the writer after a cancelled call.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.parts.write(bytes).await
+    }
+
+    /// Waits until all parts are stored, and publishes the message that names the file.
+    ///
+    /// Not cancel safe: the file of a cancelled call may or may not be published.
+    pub async fn finish(self) -> Result<StoredFile, Error> {
+        let blob = self.parts.finish().await?;
+        let ack = self.publisher.send(Message::of_blob(&blob)).await?;
+        Ok(StoredFile { sequence: ack.sequence, size: blob.size })
+    }
+}
+
+impl FileReader {
+    /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The size of the file in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the next piece, or `None` after the last one. The file's hash is verified at the end, so discard all
+    /// pieces after an error.
+    ///
+    /// Not cancel safe. Use [`into_stream`](Self::into_stream) in a `select!` loop.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        self.parts.next().await
+    }
+
+    /// Returns the pieces as a stream, which ends after its first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Bytes, Error>> + Send + Unpin + 'static {
+        Box::pin(stream::try_unfold(self, |mut file| async move { Ok(file.next().await?.map(|piece| (piece, file))) }))
+    }
+}

@@ -1,0 +1,220 @@
+//! Reading stored messages by their sequence, and decrypting messages that come from elsewhere.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+
+use super::{Unibus, filter_of, subject};
+use crate::e2e::{Opened, Sealer};
+use crate::platform::Platform;
+use crate::{
+    Client, Error, Item, Received, RosterChange, Start, SubscribeOptions, Subscription, TokioPlatform, in_same_trace,
+};
+
+/// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// Consecutive messages of a room.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Page {
+    /// The messages in order. A message that cannot be decrypted has a refusal and an empty body.
+    pub messages: Vec<Opened>,
+    /// The sequence at which the next page begins.
+    pub next: Sequence,
+}
+
+/// The content of one sequence of a room's timeline.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Entry {
+    /// A message. If it cannot be decrypted, it has a refusal and an empty body.
+    Message(Box<Opened>),
+    /// A change of the room's members or policy. Its signature may not have been verified.
+    Roster(Box<RosterChange>),
+    /// Nothing to read: the sequence holds a part of a file or an expired message, or is not used yet.
+    Absent,
+}
+
+/// Reads and decrypts stored messages, and keeps the keys that it has loaded for later calls. Clones share the keys.
+#[derive(Clone)]
+pub struct Reader {
+    client: Client,
+    sealer: Arc<Sealer<TokioPlatform>>,
+}
+
+impl Unibus {
+    /// Reads up to `count` stored messages of a room, without waiting for new ones. A page also ends after 4 MiB, so
+    /// only an empty page shows that there are no more messages.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let page = bus.read("team.chat", unibus_client::Start::Earliest, 100).await?;
+    /// for opened in page.messages {
+    ///     println!("{:?}", opened.into_message()?.body);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
+        self.reader()?.read(room, from, count).await
+    }
+
+    /// Reads the entry at one sequence of a room. The error is `OUT_OF_RANGE` if retention has deleted the entry.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let unibus_client::Entry::Message(opened) = bus.read_one("team.chat", 42).await? {
+    ///     println!("{:?}", opened.into_message()?.body);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
+        self.reader()?.read_one(room, sequence).await
+    }
+
+    /// Returns a reader, for a program that reads many pages or decrypts messages from a backup. The call sends
+    /// nothing and does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::Start;
+    ///
+    /// let reader = bus.reader()?;
+    /// let first = reader.read("team.chat", Start::Earliest, 100).await?;
+    /// let second = reader.read("team.chat", Start::Sequence(first.next), 100).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn reader(&self) -> Result<Reader, Error> {
+        Ok(Reader { client: self.client.clone(), sealer: Arc::new(self.sealer()?) })
+    }
+}
+
+impl Reader {
+    /// Reads a page, as [`Unibus::read`] does.
+    ///
+    /// Cancel safe.
+    pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
+        let mut subscription = self.subscribe(room, from).await?;
+        let mut items = Vec::new();
+        let mut left = count;
+        let mut bytes = 0;
+        let mut next = if let Start::Sequence(first) = from { first } else { Sequence(0) };
+        while left > 0 && bytes < PAGE_BYTES_MAX {
+            let Some(item) = subscription.next().await.transpose()? else { break };
+            if let Item::Message(message) = &item {
+                if message.ephemeral {
+                    continue;
+                }
+                left -= 1;
+                bytes += message.body.len();
+                next = Sequence(message.sequence.0 + 1);
+            }
+            items.push(item);
+        }
+
+        // Entries that are no messages take a sequence as well.
+        let next = subscription.positions().into_values().next_back().map_or(next, |position| position.max(next));
+        Ok(Page { messages: self.open_items(items).await?, next })
+    }
+
+    /// Reads one entry, as [`Unibus::read_one`] does.
+    ///
+    /// Cancel safe.
+    pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
+        let sequence = Sequence(sequence);
+        let mut subscription = self.subscribe(room, Start::Sequence(sequence)).await?;
+        Ok(match subscription.next().await.transpose()? {
+            Some(Item::Message(message)) if message.sequence == sequence => {
+                let opened = self.open(vec![message]).await?.pop();
+                opened.map_or(Entry::Absent, |opened| Entry::Message(Box::new(opened)))
+            }
+            Some(Item::Roster(change)) if change.sequence == sequence => Entry::Roster(Box::new(change)),
+            _ => Entry::Absent,
+        })
+    }
+
+    /// Decrypts messages as the nodes store them, such as those of a backup, and returns them in the same order.
+    /// Their room must still exist, because its roster proves who may have sent them. Messages of plaintext rooms are
+    /// returned unchanged. A message that cannot be decrypted has a refusal and an empty body.
+    ///
+    /// Cancel safe.
+    pub async fn open(&self, messages: Vec<Received>) -> Result<Vec<Opened>, Error> {
+        self.open_items(messages.into_iter().map(Item::Message).collect()).await
+    }
+
+    async fn subscribe(&self, room: &str, from: Start) -> Result<Subscription<TokioPlatform>, Error> {
+        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
+        self.client.subscribe(&filter_of(&subject(room)?), from, options).await
+    }
+
+    /// Opens items in a task of its own, because decryption must run to its end even if the caller stops waiting.
+    async fn open_items(&self, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
+        let sealer = self.sealer.clone();
+        let (done, opened) = tokio::sync::oneshot::channel();
+        let task = async move { drop(done.send(open_all(&sealer, items).await)) };
+        self.client.core.platform.spawn(in_same_trace(task.boxed()).boxed());
+        opened.await.unwrap_or_else(|_| Err(Error::lost("decrypt messages: the task ended without a result")))
+    }
+}
+
+/// Opens the messages among the items, and saves which ones were seen.
+async fn open_all(sealer: &Sealer<TokioPlatform>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
+    let messages: Vec<&Received> = items.iter().filter_map(message_of).collect();
+    let mut all = Vec::with_capacity(messages.len());
+    sealer.open_ahead(messages).await;
+
+    // A room may become encrypted at any time, so this knowledge does not outlive the call.
+    let mut plaintext_rooms: BTreeSet<RoomId> = BTreeSet::new();
+    for item in items {
+        match item {
+            Item::Message(message) if plaintext_rooms.contains(&message.room_id) => {
+                all.push(Opened { message, refusal: None, is_plain: true });
+            }
+            Item::Message(message) => {
+                let mut opened = sealer.open(message).await?;
+                if opened.is_plain {
+                    plaintext_rooms.insert(opened.message.room_id);
+                }
+                if opened.refusal.is_some() {
+                    opened.message.body = Bytes::new();
+                }
+                all.push(opened);
+            }
+            Item::Roster(change) => {
+                plaintext_rooms.remove(&change.room_id);
+                sealer.note(&change).await?;
+            }
+            Item::CaughtUp => {}
+        }
+    }
+
+    if all.iter().any(|opened| !opened.is_plain) {
+        sealer.flush().await?;
+    }
+    Ok(all)
+}
+
+fn message_of(item: &Item) -> Option<&Received> {
+    if let Item::Message(message) = item { Some(message) } else { None }
+}
+
+impl Opened {
+    /// Returns the message, or an error with its [refusal](Error::refusal) if it cannot be read.
+    pub fn into_message(self) -> Result<Received, Error> {
+        match self.refusal {
+            None => Ok(self.message),
+            Some(refusal) => Err(Error::unreadable(&self.message, refusal)),
+        }
+    }
+}

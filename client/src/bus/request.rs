@@ -1,0 +1,336 @@
+//! Concurrent requests. All requests to a room share one *line*: a publisher, and a subscription whose task hands each
+//! answer to the request that waits for it. The protocol is described in [`crate::request`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use unibus_proto::code::Outcome;
+use unibus_proto::id::{RequestId, RoomId};
+use unibus_proto::subject::Subject;
+
+use super::{Unibus, filter_of, room_id, subject};
+use crate::e2e::Opener;
+use crate::link::Watch;
+use crate::platform::{Platform, random, timeout};
+use crate::request::{ASK, Exchange, Heard, REQUEST, find_replier, heard, put_question, unless_repeatable};
+use crate::{
+    Client, Error, ErrorCode, Item, Message, Reply, RoomPublisher, Start, SubscribeOptions, Subscription, TokioPlatform,
+};
+
+/// Time without a request after which a line is closed. An open line receives all messages of its room.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Interval at which a line checks whether it is still needed, and whether its room has got a consumer.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+type Opening = BoxFuture<'static, Result<Arc<Line>, Error>>;
+
+/// The lines of a client. A line is owned by its task and its requests, so it ends with the runtime at the latest.
+#[derive(Default)]
+pub(crate) struct Lines {
+    open: Mutex<BTreeMap<RoomId, Weak<Line>>>,
+    /// Lookups in progress, which concurrent first requests to a subject share.
+    opening: Mutex<BTreeMap<Subject, WeakShared<Opening>>>,
+}
+
+/// Both directions of a room, for any number of requests.
+struct Line {
+    client: Client,
+    id: RoomId,
+    subject: Subject,
+    publisher: RoomPublisher,
+    state: Mutex<LineState>,
+}
+
+struct LineState {
+    waiting: BTreeMap<RequestId, mpsc::UnboundedSender<Heard>>,
+    /// The progress of the subscription's current stream.
+    watch: Option<Watch>,
+    last_used: Duration,
+    /// The line serves its waiting requests, but no new ones.
+    is_retired: bool,
+    /// The reason why the line's task has ended.
+    ended: Option<Error>,
+}
+
+/// One request on a line.
+struct Call {
+    line: Arc<Line>,
+    id: RequestId,
+    inbox: mpsc::UnboundedReceiver<Heard>,
+    /// The question may have reached a replier.
+    is_sent: bool,
+}
+
+/// Receives the messages of a room that belong to requests.
+pub(super) struct Listener {
+    room: RoomId,
+    subscription: Subscription<TokioPlatform>,
+    opener: Opener,
+}
+
+impl Unibus {
+    /// Sends a request to one free replier of a room, and waits up to `patience` for the answer. Any number of
+    /// requests may run at the same time. The first request to a room opens a publisher and a subscription, which
+    /// takes extra time. Later requests reuse both, until the room has had no request for a minute.
+    ///
+    /// The error is `OVERLOADED` if no replier was free, in which case nothing happened, and `OUTCOME_UNKNOWN` if a
+    /// replier took the request but did not answer in time. It is `INVALID` if the room has consumers.
+    ///
+    /// Cancel safe for other requests. A replier may still carry out the cancelled request.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let reply = bus.request("rpc.upper", "hello", std::time::Duration::from_secs(5)).await?;
+    /// assert!(!reply.failed && reply.message.body == "HELLO");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn request(&self, room: &str, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
+        self.request_in_parts(room, question, patience, |_| {}).await
+    }
+
+    /// Like [`request`](Self::request), and passes the answer to `show` while it grows, if the replier sends it in
+    /// parts. All parts together are the answer. A replier that fails may have shown some parts already.
+    ///
+    /// Cancel safe for other requests. A replier may still carry out the cancelled request.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let show = |part: &[u8]| print!("{}", String::from_utf8_lossy(part));
+    /// bus.request_in_parts("rpc.build", "main", std::time::Duration::from_secs(600), show).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn request_in_parts(
+        &self,
+        room: &str,
+        question: impl Into<Message>,
+        patience: Duration,
+        show: impl FnMut(&[u8]),
+    ) -> Result<Reply, Error> {
+        let subject = subject(room)?;
+        let question = question.into();
+        question.check()?;
+        let core = &self.client.core;
+        let id = RequestId(random(&core.platform));
+
+        let mut reused = core.bus.lines.find(&subject);
+        let mut first_ends = None;
+        loop {
+            let is_reused = reused.is_some();
+            let line = match reused.take() {
+                Some(line) => line,
+                None => self.open_line(&subject).await?,
+            };
+            let ends = *first_ends.get_or_insert_with(|| core.platform.now().saturating_add(patience));
+            let mut call = Call::begin(line, id);
+            match Box::pin(find_replier(&mut call, id, ends, patience)).await {
+                Ok(offer) => {
+                    let reply = Box::pin(put_question(&mut call, offer, question, ends, patience, show)).await;
+                    return reply.map_err(|error| {
+                        if call.is_sent { Error { outcome: Outcome::Unknown, ..error } } else { error }
+                    });
+                }
+                // The room may have been replaced since the line was opened. No replier has the question yet.
+                Err(_) if is_reused && call.line.state.lock().is_retired && core.platform.now() < ends => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Opens a line, or waits for the one that another request is opening.
+    async fn open_line(&self, subject: &Subject) -> Result<Arc<Line>, Error> {
+        let opened = {
+            let mut opening = self.client.core.bus.lines.opening.lock();
+            opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
+            let running = opening.get(subject).and_then(WeakShared::upgrade);
+            let opened = running.unwrap_or_else(|| Line::open(self.clone(), subject.clone()).boxed().shared());
+            opening.extend(opened.downgrade().map(|lookup| (subject.clone(), lookup)));
+            opened
+        };
+        opened.await
+    }
+}
+
+impl Lines {
+    /// Returns the open line to the room that had this subject when the line was opened.
+    fn find(&self, subject: &Subject) -> Option<Arc<Line>> {
+        let open = self.open.lock();
+        let mut lines = open.values().filter_map(Weak::upgrade);
+        lines.find(|line| line.subject == *subject && !line.state.lock().is_retired)
+    }
+
+    fn insert(&self, line: &Arc<Line>) {
+        let mut open = self.open.lock();
+        open.retain(|_, line| line.strong_count() > 0);
+        open.insert(line.id, Arc::downgrade(line));
+    }
+
+    /// Lets every line end once its waiting requests are answered.
+    pub(super) fn retire_all(&self) {
+        for line in self.open.lock().values().filter_map(Weak::upgrade) {
+            line.state.lock().is_retired = true;
+        }
+    }
+}
+
+impl Line {
+    async fn open(bus: Unibus, subject: Subject) -> Result<Arc<Self>, Error> {
+        let publisher = bus.publisher(subject.as_str()).await?;
+        let id = room_id(publisher.room())?;
+        let client = bus.client.clone();
+        let last_used = client.core.platform.now();
+        let state = LineState { waiting: BTreeMap::new(), watch: None, last_used, is_retired: false, ended: None };
+        let line = Arc::new(Self { client, id, subject, publisher, state: Mutex::new(state) });
+        line.check_no_jobs().await?;
+
+        let listener = Listener::open(&bus, &line.subject, id).await?;
+        let core = &bus.client.core;
+        core.bus.lines.insert(&line);
+        core.platform.spawn(line.clone().run(listener).boxed());
+        Ok(line)
+    }
+
+    fn is_stored(&self) -> bool {
+        self.publisher.room().policy.is_some_and(|policy| policy.persist)
+    }
+
+    async fn check_no_jobs(&self) -> Result<(), Error> {
+        if self.is_stored() { self.client.check_no_consumers(&self.subject).await } else { Ok(()) }
+    }
+
+    async fn run(self: Arc<Self>, listener: Listener) {
+        let error = tokio::select! {
+            error = self.dispatch(listener) => error,
+            () = self.until_unused() => Error::new(ErrorCode::Draining, "the subscription for answers was closed"),
+        };
+        let mut state = self.state.lock();
+        state.is_retired = true;
+        state.ended = Some(error);
+        state.waiting.clear();
+    }
+
+    /// Hands each message of a replier to its request, until the subscription fails.
+    async fn dispatch(&self, mut listener: Listener) -> Error {
+        loop {
+            let (kind, id, message) = match listener.next().await {
+                Ok(heard) => heard,
+                Err(error) => return error,
+            };
+            let mut state = self.state.lock();
+            state.watch = listener.subscription.watch();
+            if let Some(request) = state.waiting.get(&id).filter(|_| kind != ASK && kind != REQUEST) {
+                request.send((kind, id, message)).ok();
+            }
+        }
+    }
+
+    async fn until_unused(&self) {
+        let platform = &self.client.core.platform;
+        loop {
+            platform.sleep(UPKEEP_INTERVAL).await;
+            {
+                let mut state = self.state.lock();
+                if state.waiting.is_empty() && (state.is_retired || platform.now() > state.last_used + IDLE_MAX) {
+                    state.is_retired = true;
+                    return;
+                }
+            }
+            // The next request opens a new line, and so gets the refusal.
+            if self.check_no_jobs().await.is_err_and(|error| !error.is_transient()) {
+                self.state.lock().is_retired = true;
+            }
+        }
+    }
+}
+
+impl Call {
+    fn begin(line: Arc<Line>, id: RequestId) -> Self {
+        let (sender, inbox) = mpsc::unbounded_channel();
+        let mut state = line.state.lock();
+        if state.ended.is_none() {
+            state.waiting.insert(id, sender);
+        }
+        drop(state);
+        Self { line, id, inbox, is_sent: false }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let mut state = self.line.state.lock();
+        state.waiting.remove(&self.id);
+        state.last_used = self.line.client.core.platform.now();
+    }
+}
+
+impl Exchange for Call {
+    type Platform = TokioPlatform;
+
+    fn platform(&self) -> &TokioPlatform {
+        &self.line.client.core.platform
+    }
+
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        let sent = self.line.publisher.send(message.header(kind, id.to_string())).await;
+        let has_failed = sent.is_err();
+        let said = unless_repeatable(sent);
+        // Only the publisher of an ephemeral room outlives a lost answer.
+        if said.is_err() || has_failed && self.line.is_stored() {
+            self.line.state.lock().is_retired = true;
+        }
+        self.is_sent |= kind == REQUEST && said.is_ok();
+        said
+    }
+
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
+        let platform = &self.line.client.core.platform;
+        match timeout(platform, until.saturating_sub(platform.now()), self.inbox.recv()).await {
+            Some(None) => {
+                let ended = self.line.state.lock().ended.clone();
+                Err(ended.unwrap_or_else(subscription_ended))
+            }
+            heard => Ok(heard.flatten()),
+        }
+    }
+
+    fn is_downloading(&self) -> bool {
+        self.line.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
+    }
+}
+
+impl Listener {
+    /// Subscribes to the room from now on.
+    pub async fn open(bus: &Unibus, subject: &Subject, room: RoomId) -> Result<Self, Error> {
+        let opener = Opener::new(bus.sealer()?);
+        let filter = filter_of(subject);
+        let subscription = bus.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
+        Ok(Self { room, subscription, opener })
+    }
+
+    /// Returns the next readable message that belongs to a request. Not cancel safe.
+    pub async fn next(&mut self) -> Result<Heard, Error> {
+        loop {
+            let item = self.subscription.next().await.ok_or_else(subscription_ended)??;
+            match self.opener.open(item).await {
+                Ok((Item::Message(message), None)) if message.room_id == self.room => {
+                    if let Some(heard) = heard(message) {
+                        return Ok(heard);
+                    }
+                }
+                Err(error) if !error.is_transient() => return Err(error),
+                // The protocol repeats a message that is lost here.
+                _ => {}
+            }
+        }
+    }
+}
+
+fn subscription_ended() -> Error {
+    Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one")
+}

@@ -1,0 +1,176 @@
+//! Finding, creating and removing rooms, and changing their members.
+
+use unibus_proto::id::Handle;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
+
+use super::{Unibus, invalid, subject};
+use crate::e2e::GivenHistory;
+use crate::{CreatedRoom, Error, ErrorCode};
+
+/// The result of adding a member to a room.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "sharing the room's history may have failed"]
+pub struct AddedMember {
+    /// The sequence from which the user is a member.
+    pub sequence: Sequence,
+    /// The keys of earlier messages that the member was given, or `None` if the room does not share its history.
+    /// After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
+    pub history: Result<Option<GivenHistory>, Error>,
+}
+
+impl Unibus {
+    /// Looks up a room. It never creates one: the error is `ROOM_NOT_FOUND` if the room does not exist or the caller
+    /// may not read it.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("the newest sequence is {}", bus.room("team.chat").await?.head);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn room(&self, room: &str) -> Result<Room, Error> {
+        self.client.room(subject(room)?).await
+    }
+
+    /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
+    /// the existing room has a different policy, or if the caller may not read it.
+    ///
+    /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomPolicy;
+    ///
+    /// let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    /// bus.ensure_room("team.chat", policy).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ensure_room(&self, room: &str, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
+        let subject = subject(room)?;
+        let found = match self.client.room(&subject).await {
+            Err(error) if error.code == ErrorCode::RoomNotFound => {
+                match self.client.create_room(&subject, policy).await {
+                    // Another program has created the room meanwhile, or the caller is not a member.
+                    Err(taken) if taken.code == ErrorCode::AlreadyExists => {
+                        let found = self.client.room(&subject).await;
+                        found.map_err(|error| if error.code == ErrorCode::RoomNotFound { taken } else { error })?
+                    }
+                    created => return created,
+                }
+            }
+            found => found?,
+        };
+
+        let existing = comparable(found.policy.unwrap_or_default());
+        let wanted = comparable(policy);
+        if existing != wanted {
+            let message = format!(
+                "ensure room {room}: the room exists with a different policy: found {existing:?}, expected \
+                 {wanted:?}; change the room's policy, or use another subject"
+            );
+            return Err(Error::new(ErrorCode::AlreadyExists, message));
+        }
+        Ok(CreatedRoom { room: found, created: false })
+    }
+
+    /// Removes a room with all its messages. Its readers and publishers end with `ROOM_CLOSED`.
+    ///
+    /// Not cancel safe: a cancelled call may have removed the room.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.remove_room("team.chat").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn remove_room(&self, room: &str) -> Result<(), Error> {
+        self.client.remove_room(subject(room)?).await
+    }
+
+    /// Lists the members of a room, ordered by handle.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// for member in bus.members("team.chat").await? {
+    ///     println!("{} is {:?}", member.user, member.role());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn members(&self, room: &str) -> Result<Vec<RoomMember>, Error> {
+        self.client.members(subject(room)?).await
+    }
+
+    /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history. A
+    /// user whom this device already knows is added with the known key, so that a node cannot substitute another one.
+    ///
+    /// Not cancel safe: a cancelled call may have added the member without sharing the history.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomRole;
+    ///
+    /// bus.add_member("team.chat", "bob", RoomRole::Member).await?.history?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
+        let subject = subject(room)?;
+        let user = handle(user)?;
+        let sealer = self.sealer()?;
+        let added = match sealer.known(&user).await? {
+            Some(known) => self.client.add_known_member(&subject, &user, role, known.fingerprint).await?,
+            None => self.client.add_member(&subject, &user, role).await?,
+        };
+        let history = Box::pin(sealer.share_history(&subject, &user)).await;
+        Ok(AddedMember { sequence: Sequence(added.sequence), history })
+    }
+
+    /// Gives a member the keys of earlier messages, as far as this device has them. Returns `None` if the room does
+    /// not share its history.
+    ///
+    /// Cancel safe: a cancelled call may have shared some keys, and repeating it does no harm.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(given) = bus.share_history("team.chat", "bob").await? {
+    ///     println!("shared {} keys", given.keys);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn share_history(&self, room: &str, user: &str) -> Result<Option<GivenHistory>, Error> {
+        self.sealer()?.share_history(&subject(room)?, &handle(user)?).await
+    }
+
+    /// Removes a member, and returns the sequence from which that user can neither read nor publish.
+    ///
+    /// Not cancel safe: a cancelled call may have removed the member.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.remove_member("team.chat", "bob").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn remove_member(&self, room: &str, user: &str) -> Result<Sequence, Error> {
+        let removed = self.client.remove_member(subject(room)?, &handle(user)?).await?;
+        Ok(Sequence(removed.sequence))
+    }
+}
+
+fn handle(text: &str) -> Result<Handle, Error> {
+    text.parse().map_err(|why| invalid(&format!("user {text:?}"), why))
+}
+
+/// Returns a policy in which a retention without limits is the same as none.
+fn comparable(policy: RoomPolicy) -> RoomPolicy {
+    RoomPolicy { retention: policy.retention.filter(|limits| *limits != RoomRetention::default()), ..policy }
+}

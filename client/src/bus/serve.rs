@@ -1,0 +1,311 @@
+//! Services: repliers that work on several requests at a time. The protocol is described in [`crate::request`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Display;
+use std::future::pending;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, FuturesUnordered};
+use futures::{FutureExt, StreamExt};
+use unibus_proto::id::RequestId;
+
+use super::request::Listener;
+use super::{Unibus, room_id, subject};
+use crate::platform::Platform;
+use crate::request::{
+    ASK, ASKED_MAX, Answers, Heard, OFFER, OFFER_STANDS, OFFSET, PART, REPLY, REQUEST, TO, failed, travel_time,
+    unless_repeatable,
+};
+use crate::{Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
+
+/// A replier that is subscribed to its room, and answers requests once it [runs](Self::run).
+#[must_use = "it answers requests only while it runs"]
+pub struct Service {
+    listener: Listener,
+    speaker: Arc<Speaker>,
+    parallel: usize,
+    requests_max: u64,
+}
+
+/// A request that a handler works on.
+pub struct Request {
+    /// The question, with its sender.
+    pub message: Received,
+    id: RequestId,
+    speaker: Arc<Speaker>,
+}
+
+/// Publishes the messages of a service.
+struct Speaker {
+    platform: TokioPlatform,
+    publisher: RoomPublisher,
+}
+
+/// The end of something that a service has begun.
+enum Done {
+    /// The offer with this number was not taken in time, unless its request has arrived meanwhile.
+    OfferLapsed(RequestId, u64),
+    /// A handler has ended, and this answer was sent.
+    Answered(RequestId, Message),
+    /// An answer was sent again.
+    Repeated,
+}
+
+/// The state of a running service.
+struct Desk {
+    speaker: Arc<Speaker>,
+    parallel: usize,
+    /// Number of requests that the service may still accept.
+    left: u64,
+    is_stopping: bool,
+    /// Requests that wait for an offer. The latest is last.
+    asked: Vec<RequestId>,
+    /// The standing offers with their numbers, which tell a repeated offer from a lapsed one.
+    offered: BTreeMap<RequestId, u64>,
+    offers_made: u64,
+    /// Accepted requests without an answer.
+    accepted: BTreeSet<RequestId>,
+    /// The accepted requests that wait for a handler, because they arrived after their offer had lapsed.
+    queue: VecDeque<Request>,
+    answers: Answers,
+    answered: u64,
+    tasks: FuturesUnordered<BoxFuture<'static, Result<Done, Error>>>,
+}
+
+impl Unibus {
+    /// Subscribes to the requests of a room. Any number of services share the work, and each request goes to one of
+    /// them. Call [`Service::run`] to answer.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let service = bus.serve("rpc.upper").await?.parallel(8);
+    /// service.run(|request| async move { str::from_utf8(&request.message.body).map(str::to_uppercase) }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn serve(&self, room: &str) -> Result<Service, Error> {
+        let publisher = self.publisher(room).await?;
+        let listener = Listener::open(self, &subject(room)?, room_id(publisher.room())?).await?;
+        let speaker = Arc::new(Speaker { platform: self.client.core.platform.clone(), publisher });
+        Ok(Service { listener, speaker, parallel: 1, requests_max: u64::MAX })
+    }
+}
+
+impl Service {
+    /// Sets the maximum number of handlers that run at the same time. The default and the minimum are 1.
+    pub fn parallel(self, handlers: usize) -> Self {
+        Self { parallel: handlers.max(1), ..self }
+    }
+
+    /// Ends the service after it has answered this number of requests.
+    pub fn limit(self, requests: u64) -> Self {
+        Self { requests_max: requests, ..self }
+    }
+
+    /// Calls `handler` for each request, in a task of its own, and sends the result to the requester. Returns the
+    /// number of answered requests once the [limit](Self::limit) is reached, or an error if the room can no longer be
+    /// used.
+    ///
+    /// If a handler fails, panics or returns an answer that is too large, the requester gets a
+    /// [failed](crate::Reply::failed) reply with the reason, and the service continues.
+    ///
+    /// Not cancel safe: dropping the future cancels the running handlers, whose requesters get `OUTCOME_UNKNOWN`. Use
+    /// [`run_until`](Self::run_until) to shut down.
+    pub async fn run<F, A, E>(self, handler: impl FnMut(Request) -> F) -> Result<u64, Error>
+    where
+        F: Future<Output = Result<A, E>> + Send + 'static,
+        A: Into<Message>,
+        E: Display,
+    {
+        self.run_until(pending(), handler).await
+    }
+
+    /// Like [`run`](Self::run), until `stop` completes. The service then makes no more offers, answers the requests
+    /// that it has accepted, and returns.
+    ///
+    /// Not cancel safe, for the same reason as [`run`](Self::run).
+    pub async fn run_until<F, A, E>(
+        self,
+        stop: impl Future<Output = ()>,
+        mut handler: impl FnMut(Request) -> F,
+    ) -> Result<u64, Error>
+    where
+        F: Future<Output = Result<A, E>> + Send + 'static,
+        A: Into<Message>,
+        E: Display,
+    {
+        let mut stop = pin!(stop);
+        // The stream keeps an unfinished call of the listener, which must not be cancelled.
+        let next = |mut listener: Listener| async move { Some((listener.next().await, listener)) };
+        let mut messages = stream::unfold(self.listener, next).boxed();
+        let mut desk = Desk::new(self.speaker, self.parallel, self.requests_max);
+        let mut failure = None;
+        loop {
+            while let Some(request) = desk.next_request() {
+                let id = request.id;
+                let work = handler(request).map(|result| result.map_or_else(|why| failed(why.to_string()), A::into));
+                desk.start(id, work.boxed());
+            }
+            desk.offer();
+            if desk.is_finished() {
+                return failure.map_or(Ok(desk.answered), Err);
+            }
+
+            let step = tokio::select! {
+                biased;
+                () = &mut stop, if !desk.is_stopping => {
+                    desk.is_stopping = true;
+                    Ok(())
+                }
+                Some(done) = desk.tasks.next() => done.map(|done| desk.note(done)),
+                Some(heard) = messages.next(), if failure.is_none() => heard.map(|heard| desk.hear(heard)),
+                // After a failure only tasks make progress, and none is left.
+                else => return failure.map_or(Ok(desk.answered), Err),
+            };
+            if let Err(error) = step {
+                desk.is_stopping = true;
+                failure.get_or_insert(error);
+            }
+        }
+    }
+}
+
+impl Request {
+    /// Shows the requester a part of the answer while the handler still works. `offset` is the number of bytes before
+    /// the part. Parts may be lost, so the handler must still return the whole answer.
+    ///
+    /// Cancel safe: a cancelled part may be lost like any other.
+    pub async fn show(&self, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
+        self.speaker.say(PART, self.id, part.into().header(OFFSET, offset.to_string())).await
+    }
+}
+
+impl Speaker {
+    async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
+        let message = message.header(kind, id.to_string());
+        message.check()?;
+        unless_repeatable(self.publisher.send(message).await)
+    }
+
+    /// Sends an answer, or a refusal if the answer exceeds a limit on messages. Returns what was sent.
+    async fn reply(&self, id: RequestId, answer: Message) -> Result<Message, Error> {
+        match self.say(REPLY, id, answer.clone()).await {
+            Err(error) if error.code == ErrorCode::Invalid => {
+                let refusal = failed(format!("the answer cannot be sent: {}", error.message));
+                self.say(REPLY, id, refusal.clone()).await.map(|()| refusal)
+            }
+            said => said.map(|()| answer),
+        }
+    }
+}
+
+impl Desk {
+    fn new(speaker: Arc<Speaker>, parallel: usize, requests_max: u64) -> Self {
+        Self {
+            speaker,
+            parallel,
+            left: requests_max,
+            is_stopping: false,
+            asked: Vec::new(),
+            offered: BTreeMap::new(),
+            offers_made: 0,
+            accepted: BTreeSet::new(),
+            queue: VecDeque::new(),
+            answers: Answers::for_handlers(parallel),
+            answered: 0,
+            tasks: FuturesUnordered::new(),
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.accepted.is_empty() && (self.left == 0 || self.is_stopping && self.offered.is_empty())
+    }
+
+    /// Makes an offer for each free handler, first to the latest requester, who is most likely still waiting.
+    fn offer(&mut self) {
+        while !self.is_stopping
+            && self.accepted.len() + self.offered.len() < self.parallel
+            && (self.offered.len() as u64) < self.left
+            && let Some(id) = self.asked.pop()
+        {
+            self.offers_made += 1;
+            let number = self.offers_made;
+            self.offered.insert(id, number);
+            let speaker = self.speaker.clone();
+            self.tasks.push(Box::pin(async move {
+                let platform = &speaker.platform;
+                let begun = platform.now();
+                speaker.say(OFFER, id, Message::default()).await?;
+                platform.sleep(OFFER_STANDS + travel_time(platform.now() - begun)).await;
+                Ok(Done::OfferLapsed(id, number))
+            }));
+        }
+    }
+
+    fn hear(&mut self, (kind, id, message): Heard) {
+        // A requester that has an offer, from any replier, needs no other one.
+        self.asked.retain(|asked| *asked != id);
+        match kind {
+            ASK if !self.offered.contains_key(&id) => {
+                self.asked.push(id);
+                let surplus = self.asked.len().saturating_sub(ASKED_MAX);
+                self.asked.drain(..surplus);
+            }
+            REQUEST => {
+                let was_offered = self.offered.remove(&id).is_some();
+                let producer = self.speaker.publisher.resume_point().producer().to_string();
+                if message.header(TO) != Some(&producer) || self.accepted.contains(&id) {
+                    return;
+                }
+                if let Some(answer) = self.answers.get(id).cloned() {
+                    let speaker = self.speaker.clone();
+                    let repeat = async move { speaker.say(REPLY, id, answer).await.map(|()| Done::Repeated) };
+                    self.tasks.push(repeat.boxed());
+                } else if self.left > 0 && (was_offered || !self.is_stopping && self.queue.len() < ASKED_MAX) {
+                    self.left -= 1;
+                    self.accepted.insert(id);
+                    self.queue.push_back(Request { message, id, speaker: self.speaker.clone() });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the next accepted request if a handler is free.
+    fn next_request(&mut self) -> Option<Request> {
+        let running = self.accepted.len() - self.queue.len();
+        if running < self.parallel { self.queue.pop_front() } else { None }
+    }
+
+    /// Runs a handler in a task of its own, which is cancelled when the desk is dropped.
+    fn start(&mut self, id: RequestId, work: BoxFuture<'static, Message>) {
+        let speaker = self.speaker.clone();
+        let answering = async move {
+            let answer = AssertUnwindSafe(work).catch_unwind().await;
+            let answer = answer.unwrap_or_else(|_| failed("the handler panicked"));
+            speaker.reply(id, answer).await.map(|sent| Done::Answered(id, sent))
+        };
+        let (task, done) = answering.remote_handle();
+        self.speaker.platform.spawn(task.boxed());
+        self.tasks.push(done.boxed());
+    }
+
+    fn note(&mut self, done: Done) {
+        match done {
+            Done::OfferLapsed(id, number) if self.offered.get(&id) == Some(&number) => {
+                self.offered.remove(&id);
+            }
+            Done::Answered(id, answer) => {
+                self.accepted.remove(&id);
+                self.answers.keep(id, answer);
+                self.answered += 1;
+            }
+            Done::OfferLapsed(..) | Done::Repeated => {}
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! Subscriptions that deliver decrypted messages.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream};
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::SubjectFilter;
+
+use super::{Unibus, invalid};
+use crate::e2e::{Opener, Refusal};
+use crate::{Error, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+
+impl Unibus {
+    /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
+    /// Without a `from_...` call the subscription begins with the next message that is published.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut messages = bus.subscribe("team.>").from_earliest().await?;
+    /// while let Some(message) = messages.next().await {
+    ///     println!("{:?}", message?.body);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn subscribe(&self, filter: &str) -> Subscribe {
+        Subscribe {
+            bus: self.clone(),
+            filter: filter.into(),
+            start: Start::Latest,
+            options: SubscribeOptions::default(),
+        }
+    }
+}
+
+/// A subscription that has not begun yet.
+#[must_use = "it begins when it is awaited"]
+pub struct Subscribe {
+    bus: Unibus,
+    filter: String,
+    start: Start,
+    options: SubscribeOptions,
+}
+
+impl Subscribe {
+    /// Begins with the oldest message that each room still has.
+    pub fn from_earliest(self) -> Self {
+        Self { start: Start::Earliest, ..self }
+    }
+
+    /// Begins with this sequence in each room.
+    pub fn from_sequence(self, sequence: u64) -> Self {
+        Self { start: Start::Sequence(Sequence(sequence)), ..self }
+    }
+
+    /// Begins at this position in each room.
+    pub fn start(self, start: Start) -> Self {
+        Self { start, ..self }
+    }
+
+    /// Replaces all options: a node, positions to resume from, a limit on waiting.
+    pub fn options(self, options: SubscribeOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Ends when the newest message that each room had at the moment of subscribing has been delivered.
+    pub fn until_end(mut self) -> Self {
+        self.options.until_end = true;
+        self
+    }
+
+    async fn open(self) -> Result<Messages, Error> {
+        let filter: SubjectFilter =
+            self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
+        let opener = Opener::new(self.bus.sealer()?);
+        opener.expect(&filter).await?;
+        let subscription = self.bus.client.subscribe(&filter, self.start, self.options).await?;
+        Ok(Messages::new(subscription, opener))
+    }
+}
+
+impl IntoFuture for Subscribe {
+    type Output = Result<Messages, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        self.open().boxed()
+    }
+}
+
+/// Most items that are opened at a time, and bytes of their bodies.
+const TOGETHER_MAX: usize = 512;
+const TOGETHER_BYTES_MAX: usize = 4 << 20;
+
+/// Result of a step.
+struct Left {
+    opener: Opener,
+    opened: Vec<(Item, Option<Refusal>)>,
+    /// Items that an error kept from being opened, to be tried again.
+    rest: Vec<Item>,
+    failed: Option<Error>,
+}
+
+/// A wait for the next item, which returns the subscription with it.
+type Waiting = BoxFuture<'static, (Box<Subscription<TokioPlatform>>, Option<Result<Item, Error>>)>;
+
+/// What a reader does next.
+#[allow(clippy::large_enum_variant, reason = "items are the common case")]
+enum Next {
+    Return(Option<Result<(Item, Option<Refusal>), Error>>),
+    /// Wait for the subscription.
+    Receive,
+}
+
+/// A running subscription. When its node dies it continues at another one, without a gap or a duplicate.
+///
+/// It is also a [`Stream`] with the items of [`next`](Self::next).
+pub struct Messages {
+    /// `None` while `waiting` uses it.
+    subscription: Option<Box<Subscription<TokioPlatform>>>,
+    /// The wait of the [`Stream`], which must keep its timers and its connection attempt from one poll to the next.
+    waiting: Option<Waiting>,
+    /// `None` while a step uses it.
+    opener: Option<Opener>,
+    /// The current step, which opens items or saves which messages were seen. It must run to its end, so it stays
+    /// here when a caller drops its future.
+    step: Option<BoxFuture<'static, Left>>,
+    /// Items as they were received, and opened ones.
+    received: Vec<Item>,
+    opened: VecDeque<(Item, Option<Refusal>)>,
+    /// An error that follows the opened items.
+    failed: Option<Error>,
+    has_ended: bool,
+}
+
+impl Messages {
+    fn new(subscription: Subscription<TokioPlatform>, opener: Opener) -> Self {
+        Self {
+            subscription: Some(Box::new(subscription)),
+            waiting: None,
+            opener: Some(opener),
+            step: None,
+            received: Vec::new(),
+            opened: VecDeque::new(),
+            failed: None,
+            has_ended: false,
+        }
+    }
+
+    /// Returns the next message, or `None` at the end of a subscription with [`until_end`](Subscribe::until_end). A
+    /// message that cannot be decrypted is an error with a [refusal](Error::refusal), and the next call continues after
+    /// it.
+    ///
+    /// Cancel safe.
+    pub async fn next(&mut self) -> Option<Result<Received, Error>> {
+        loop {
+            if let Some(message) = message_of(self.next_item().await?) {
+                return Some(message);
+            }
+        }
+    }
+
+    /// Returns the next item, which may also be a change of members or the end of stored messages. If a message
+    /// cannot be opened, the reason comes with it, and its body is as the node delivered it.
+    ///
+    /// Cancel safe.
+    pub async fn next_item(&mut self) -> Option<Result<(Item, Option<Refusal>), Error>> {
+        loop {
+            if let Next::Return(item) = poll_fn(|context| self.poll_opened(context)).await {
+                return item;
+            }
+            // A borrowed wait ends with a cancelled call, so it cannot hold up a sign-in that other calls share.
+            match &mut self.subscription {
+                Some(subscription) => {
+                    let received = subscription.next().await;
+                    self.note(received);
+                }
+                None => poll_fn(|context| self.poll_received(context)).await,
+            }
+        }
+    }
+
+    /// Returns whether an item has already arrived. A program that buffers its output writes it out before it waits
+    /// for more.
+    pub fn has_more(&mut self) -> bool {
+        self.receive_ready();
+        !(self.opened.is_empty() && self.received.is_empty())
+    }
+
+    /// Returns the sequence at which a stored room continues after the items that were returned. Returns `None` if
+    /// that is not known: before the room was first seen, and after a cancelled call.
+    pub fn position(&self, room: RoomId) -> Option<Sequence> {
+        let subscription = self.subscription.as_ref().filter(|_| self.step.is_none())?;
+        let mut unreturned = self.opened.iter().map(|(item, _)| item).chain(&self.received);
+        let first = unreturned.find_map(|item| match item {
+            Item::Message(message) if message.room_id == room && !message.ephemeral => Some(message.sequence),
+            Item::Roster(change) if change.room_id == room => Some(change.sequence),
+            _ => None,
+        });
+        first.or_else(|| subscription.positions().get(&room).copied())
+    }
+
+    /// Saves which messages were seen. Call it before the program ends, if it does not read until the end: a device
+    /// takes a message of a room that stores nothing only once.
+    pub async fn finish(mut self) -> Result<(), Error> {
+        poll_fn(|context| self.poll_step(context)).await;
+        match self.opener {
+            Some(mut opener) => opener.finish().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Opens the items that have arrived, until there is something to return or nothing left to do but wait.
+    fn poll_opened(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+        loop {
+            ready!(self.poll_step(context));
+            if let Some(opened) = self.opened.pop_front() {
+                return Poll::Ready(Next::Return(Some(Ok(opened))));
+            }
+            if let Some(error) = self.failed.take() {
+                return Poll::Ready(Next::Return(Some(Err(error))));
+            }
+            self.receive_ready();
+            if !self.received.is_empty() {
+                self.open_received();
+            } else if self.failed.is_none() {
+                // Messages that arrived together are saved as seen with one write.
+                if self.opener.as_ref().is_some_and(Opener::has_opened) {
+                    self.save();
+                } else {
+                    return Poll::Ready(if self.has_ended { Next::Return(None) } else { Next::Receive });
+                }
+            }
+        }
+    }
+
+    /// Waits for one item of the subscription.
+    fn poll_received(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(mut subscription) = self.subscription.take() {
+            self.waiting = Some(Box::pin(async move {
+                let received = subscription.next().await;
+                (subscription, received)
+            }));
+        }
+        if let Some(waiting) = &mut self.waiting {
+            let (subscription, received) = ready!(waiting.poll_unpin(context));
+            self.waiting = None;
+            self.subscription = Some(subscription);
+            self.note(received);
+        }
+        Poll::Ready(())
+    }
+
+    fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(step) = &mut self.step {
+            let Left { opener, opened, rest, failed } = ready!(step.poll_unpin(context));
+            self.step = None;
+            self.opener = Some(opener);
+            self.opened.extend(opened);
+            self.received.splice(..0, rest);
+            self.failed = self.failed.take().or(failed);
+        }
+        Poll::Ready(())
+    }
+
+    /// Takes the items that have already arrived, up to a limit.
+    fn receive_ready(&mut self) {
+        let size = |item: &Item| if let Item::Message(message) = item { message.body.len() } else { 0 };
+        let mut bytes: usize = self.received.iter().map(size).sum();
+        while self.received.len() < TOGETHER_MAX
+            && bytes < TOGETHER_BYTES_MAX
+            && self.failed.is_none()
+            && !self.has_ended
+        {
+            let Some(subscription) = &mut self.subscription else { return };
+            let Some(received) = subscription.next().now_or_never() else { return };
+            self.note(received);
+            bytes += self.received.last().map_or(0, size);
+        }
+    }
+
+    fn note(&mut self, received: Option<Result<Item, Error>>) {
+        match received {
+            Some(Ok(item)) => self.received.push(item),
+            Some(Err(error)) => self.failed = Some(error),
+            None => self.has_ended = true,
+        }
+    }
+
+    fn open_received(&mut self) {
+        let Some(mut opener) = self.opener.take() else { return };
+        let items = std::mem::take(&mut self.received);
+        let step = async move {
+            opener.open_ahead(&items).await;
+            let mut opened = Vec::with_capacity(items.len());
+            let mut items = items.into_iter();
+            while let Some(item) = items.next() {
+                match opener.open(item.clone()).await {
+                    Ok(item) => opened.push(item),
+                    Err(error) => {
+                        let rest = std::iter::once(item).chain(items).collect();
+                        return Left { opener, opened, rest, failed: Some(error) };
+                    }
+                }
+            }
+            Left { opener, opened, rest: Vec::new(), failed: None }
+        };
+        self.step = Some(step.boxed());
+    }
+
+    fn save(&mut self) {
+        let Some(mut opener) = self.opener.take() else { return };
+        let step = async move {
+            let failed = opener.finish().await.err();
+            Left { opener, opened: Vec::new(), rest: Vec::new(), failed }
+        };
+        self.step = Some(step.boxed());
+    }
+}
+
+impl Stream for Messages {
+    type Item = Result<Received, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            match ready!(self.poll_opened(context)) {
+                Next::Return(None) => return Poll::Ready(None),
+                Next::Return(Some(item)) => {
+                    if let Some(message) = message_of(item) {
+                        return Poll::Ready(Some(message));
+                    }
+                }
+                Next::Receive => ready!(self.poll_received(context)),
+            }
+        }
+    }
+}
+
+/// Returns the message or the error that an item stands for, and `None` for all other items.
+fn message_of(item: Result<(Item, Option<Refusal>), Error>) -> Option<Result<Received, Error>> {
+    match item {
+        Ok((Item::Message(message), None)) => Some(Ok(message)),
+        Ok((Item::Message(message), Some(refusal))) => Some(Err(Error::unreadable(&message, refusal))),
+        Ok(_) => None,
+        Err(error) => Some(Err(error)),
+    }
+}
