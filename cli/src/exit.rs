@@ -3,6 +3,7 @@
 use std::io;
 
 use serde_json::{Value, json};
+use unibus_client::Error;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
 /// The exit codes. Only `check` has others, those of Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
@@ -123,16 +124,19 @@ impl Failure {
 
     /// An answer of the cluster, or an error of the SDK on the way there.
     pub fn of_code(code: ErrorCode, message: impl Into<String>) -> Self {
+        let error = Error::new(code, message);
+        // The remedies of codes name commands, but that of an unreadable message depends on its refusal.
+        let remedy = if error.refusal().is_some() { error.remedy() } else { remedy(code) };
         Self {
             exit: Exit::of(code),
             code: code.as_str().into(),
-            retry: retry_word(code.retry()),
-            happened: match code.outcome() {
+            retry: error.retry().as_str(),
+            happened: match error.happened() {
                 Outcome::None => Happened::No,
                 Outcome::Unknown => Happened::Unknown,
             },
-            remedy: remedy(code).map(str::to_owned),
-            ..Self::local(message)
+            remedy: remedy.map(str::to_owned),
+            ..Self::local(error.message)
         }
     }
 
@@ -198,15 +202,6 @@ impl From<io::Error> for Failure {
             return Self { exit: Exit::Done, silent: true, ..Self::local("standard output was closed") };
         }
         Self::local(format!("standard output or input: {error}"))
-    }
-}
-
-fn retry_word(retry: Retry) -> &'static str {
-    match retry {
-        Retry::Never => "never",
-        Retry::Safe => "safe",
-        Retry::AfterRepair => "after_repair",
-        Retry::SameId => "same_id",
     }
 }
 

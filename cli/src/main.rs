@@ -6,7 +6,7 @@
 //! - [`follow`] keeps the nodes of a profile up to date, [`redact`] keeps secrets out of what is passed on;
 //! - [`again`] and [`key_store`] help with remedies;
 //! - [`gate`] serves HTTP, [`mcp`] language models, [`envelope`] is the format of messages between agents;
-//! - [`body`], [`parse`], [`time`], [`lines`], [`pace`], [`ledger`]: small parts.
+//! - [`body`], [`parse`], [`time`], [`lines`], [`pace`], [`ledger`], [`random`], [`stored`]: small parts.
 
 // A program that users run: real clocks, tasks and files. Nothing here runs in the simulator.
 #![allow(clippy::disallowed_methods)]
@@ -30,10 +30,12 @@ mod parse;
 mod passphrase;
 mod place;
 mod profile;
+mod random;
 mod reader;
 mod redact;
 mod session;
 mod stop;
+mod stored;
 mod time;
 mod waits;
 

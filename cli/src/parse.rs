@@ -2,11 +2,14 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::path::Path;
 use std::time::Duration;
 
+use unibus_client::Start;
 use unibus_proto::id::GroupId;
 use unibus_proto::input::text::word;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
+use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 /// The start of a subscription.
@@ -18,6 +21,16 @@ pub enum StartAt {
     Latest,
     /// At this sequence.
     Sequence(u64),
+}
+
+impl From<StartAt> for Start {
+    fn from(from: StartAt) -> Self {
+        match from {
+            StartAt::Latest => Self::Latest,
+            StartAt::Earliest => Self::Earliest,
+            StartAt::Sequence(sequence) => Self::Sequence(Sequence(sequence)),
+        }
+    }
 }
 
 /// Longest duration: a thousand years, so that every time calculated with it still has a date.
@@ -64,6 +77,12 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
         Duration::ZERO => Err("found 0, expected a duration above zero".into()),
         duration => Ok(duration),
     }
+}
+
+/// Returns whether a name stays in the directory where it is written, and on its line where it is printed.
+pub fn is_plain(name: &str) -> bool {
+    let is_one = Path::new(name).file_name().is_some_and(|last| last == name);
+    is_one && !name.starts_with('.') && !name.chars().any(char::is_control)
 }
 
 /// A message by its room and sequence: `team.secrets/42`.

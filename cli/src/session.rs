@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
-use unibus_client::e2e::{Sealer, Seals};
+use unibus_client::e2e::Sealer;
 use unibus_client::{
     Client, ClientEvent, Error, ProfileNodes, PublisherBuilder, RoomPublisher, Situation, TokioPlatform, Unibus,
 };
@@ -103,12 +103,6 @@ pub async fn publisher(
         async move { bus.publisher_with(subject.as_str(), set).await }.boxed()
     };
     with_keys(client, subject, open).await
-}
-
-/// Prepares to seal messages to a room if it is encrypted.
-pub async fn seals(client: &Client, subject: &Subject) -> Result<Seals> {
-    let prepare = |keys: PathBuf| Seals::of(Sealer::new(client.clone(), &keys), subject).boxed();
-    with_keys(client, subject, prepare).await
 }
 
 /// Prepares to publish with the keys in a folder; plaintext rooms need none.
@@ -267,6 +261,11 @@ pub fn confirm_loss(global: &Global, out: Output, consequence: &str, name: &str)
         )));
     }
     confirm(global, out, consequence, name)
+}
+
+/// Returns the bus of a client, with the keys of this profile's device.
+pub fn bus(client: Client) -> Result<Unibus> {
+    Ok(Unibus::from_client(client).keys_in(keys_dir()?))
 }
 
 #[cfg(test)]

@@ -8,19 +8,18 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, ErrorCode, Message};
+use unibus_client::{ErrorCode, Unibus};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Blob;
 
-use super::explain::message_at;
 use crate::args::{BlobCommand, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes};
 use crate::parse::MessagePlace;
+pub(super) use crate::parse::is_plain;
 use crate::reader::{self, Reader};
-use crate::session::{During, Session, publisher, sealer};
+use crate::session::{During, Session, bus, publisher};
 use crate::stop::interrupted;
+use crate::stored;
 
 /// Bytes read from a file at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -29,11 +28,11 @@ const BAR_AFTER: Duration = Duration::from_millis(500);
 
 /// Runs a command of `blob`.
 pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let bus = bus(Session::open(global, out)?.client)?;
     let work = async {
         match command {
-            BlobCommand::Put { subject, file, name } => put(&client, subject, file, name.as_deref(), out).await,
-            BlobCommand::Get { id, out: to } => get(&client, id, to.as_deref(), global, out).await,
+            BlobCommand::Put { subject, file, name } => put(&bus, subject, file, name.as_deref(), out).await,
+            BlobCommand::Get { id, out: to } => get(&bus, id, to.as_deref(), out).await,
         }
     };
     let is_written_out = matches!(command, BlobCommand::Get { out: Some(to), .. } if to == Path::new("-"));
@@ -45,7 +44,7 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
     }
 }
 
-async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>, out: Output) -> Result<()> {
+async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, out: Output) -> Result<()> {
     let step = format!("put {} into {subject}", path.display());
     let is_stdin = path == Path::new("-");
     let name = name.map(str::to_owned).or_else(|| Some(path.file_name()?.to_str()?.to_owned()));
@@ -63,9 +62,10 @@ async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>
         }
         (Box::new(file), Some(metadata.len()))
     };
-    let publisher = publisher(client, subject, |publisher| publisher).await?;
-    let mut writer = client.write_blob(subject, &name).await.during(&step)?;
-    let (mut bar, mut buffer) = (Bar::new(size, out), vec![0; READ_BYTES]);
+    let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
+    let mut writer = bus.begin_file(&publisher, &name).await.during(&step)?;
+    let mut bar = Bar::new(size, out);
+    let mut buffer = vec![0; READ_BYTES];
     loop {
         let read = file.read(&mut buffer).await.map_err(|error| Failure::local(format!("{step}: {error}")))?;
         if read == 0 {
@@ -74,16 +74,14 @@ async fn put(client: &Client, subject: &Subject, path: &Path, name: Option<&str>
         writer.write(&buffer[..read]).await.during(&step)?;
         bar.add(read);
     }
-    let blob = writer.finish().await.during(&step)?;
-    let sequence = publisher.send(Message::of_blob(&blob)).await.during(&step)?.sequence.0;
+    let stored = writer.finish().await.during(&step)?;
     bar.end();
-    told(&MessagePlace { subject: subject.clone(), sequence }, &blob, None, out)
+    told(&MessagePlace { subject: subject.clone(), sequence: stored.sequence.0 }, &name, stored.size, None, out)
 }
 
-async fn get(client: &Client, id: &MessagePlace, to: Option<&Path>, global: &Global, out: Output) -> Result<()> {
+async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) -> Result<()> {
     let step = format!("get blob {id}");
-    let mut opener = Opener::new(sealer(client.clone())?);
-    let found = message_at(client, &mut opener, id, &step, global.timeout).await?;
+    let found = stored::message(bus, id, &step).await?;
     if let Some(refusal) = found.refusal {
         let message = format!("{step}: the file's message cannot be read: {refusal} [{}]", refusal.as_str());
         return Err(Failure::of_code(ErrorCode::Forbidden, message)
@@ -95,17 +93,16 @@ async fn get(client: &Client, id: &MessagePlace, to: Option<&Path>, global: &Glo
             id.subject
         ))
     };
-    let blob = found.message.blob().ok_or_else(none)?;
-    let mut target = Target::open(to, &blob.name, &step)?;
-    let mut reader = client.read_blob(&id.subject, blob.clone()).during(&step)?;
-    let mut bar = Bar::new(Some(blob.size), out);
+    let mut reader = bus.file_of(&found.message).during(&step)?.ok_or_else(none)?;
+    let mut target = Target::open(to, reader.name(), &step)?;
+    let mut bar = Bar::new(Some(reader.size()), out);
     while let Some(part) = reader.next().await.during(&step)? {
         target.write(&part).map_err(|error| unwritten(error, &step))?;
         bar.add(part.len());
     }
     bar.end();
     match target.finish().map_err(|error| unwritten(error, &step))? {
-        Some(path) => told(id, &blob, Some(&path), out),
+        Some(path) => told(id, reader.name(), reader.size(), Some(&path), out),
         None => Ok(()),
     }
 }
@@ -118,7 +115,7 @@ fn unwritten(error: io::Error, step: &str) -> Failure {
     }
 }
 
-fn told(id: &MessagePlace, blob: &Blob, file: Option<&Path>, out: Output) -> Result<()> {
+fn told(id: &MessagePlace, name: &str, size: u64, file: Option<&Path>, out: Output) -> Result<()> {
     let file = file.map(|path| path.display().to_string());
     out.either(
         "blob",
@@ -127,27 +124,20 @@ fn told(id: &MessagePlace, blob: &Blob, file: Option<&Path>, out: Output) -> Res
                 "id": id.to_string(),
                 "subject": id.subject.as_str(),
                 "sequence": id.sequence,
-                "name": blob.name,
-                "size": blob.size,
+                "name": name,
+                "size": size,
                 "file": file,
             })
         },
         || file.clone().unwrap_or_else(|| id.to_string()),
     )?;
     if file.is_none() {
-        let size = bytes(blob.size);
+        let size = bytes(size);
         out.hint(format!(
-            "stored the file {} ({size}), fsynced on a majority of the nodes\nnext: unibusctl blob get {id}",
-            blob.name
+            "stored the file {name} ({size}), fsynced on a majority of the nodes\nnext: unibusctl blob get {id}"
         ));
     }
     Ok(())
-}
-
-/// Returns whether a name stays in the directory where it is written, and on its line where it is printed.
-pub fn is_plain(name: &str) -> bool {
-    let is_one = Path::new(name).file_name().is_some_and(|last| last == name);
-    is_one && !name.starts_with('.') && !name.chars().any(char::is_control)
 }
 
 /// The destination of a blob: a file that appears when it is complete, or standard output.

@@ -4,17 +4,16 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, Error, Item, Start, SubscribeOptions, Subscription, TokioPlatform};
+use unibus_client::{Client, Error, Item, Messages, Unibus};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 
 use super::own_rooms::{self, CheckRoom, bound_earlier, is_unbounded};
 use super::probe;
 use crate::args::{CheckArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
-use crate::session::{During, Session, sealer, seals};
+use crate::session::{During, Session, bus, publisher};
 use crate::stop::interrupted;
 use crate::time::human;
 
@@ -159,28 +158,25 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
     steps.time("connect and sign in", async { client.who_am_i().await.during("sign in") }).await?;
     let room = CheckRoom { is_encrypted: args.encrypted, is_loop: false };
     let subject = steps.time("room", ensure_room(&client, room)).await?;
-    let seals = steps.time("keys", seals(&client, &subject)).await?;
-    let publisher = steps.time("publisher", async { client.publisher(&subject).open().await.during("open") }).await?;
-    let mut subscription = steps.time("subscribe", subscribe(&client, &subject)).await?;
-    let mut opener = Opener::new(sealer(client.clone())?);
+    // The first publisher of a room prepares the device's keys, so the second one shows the cost of opening alone.
+    steps.time("keys", publisher(&client, &subject, |publisher| publisher)).await?;
+    let publisher = steps.time("publisher", publisher(&client, &subject, |publisher| publisher)).await?;
+    let mut messages = steps.time("subscribe", subscribe(&bus(client.clone())?, &subject)).await?;
     let mut latencies = Vec::new();
     let (mut stored, mut received) = (Duration::ZERO, Duration::ZERO);
-    let run = publisher.producer_id().to_string();
+    let run = publisher.resume_point().producer().to_string();
     for number in 0..u64::from(args.count) {
         let started = Instant::now();
         let step = format!("check, message {number}");
-        for answer in seals.enqueue(&publisher, vec![body(&run, number).into()]).await.during(&step)? {
-            answer.await.during(&step)?;
-        }
+        publisher.send(body(&run, number)).await.during(&step)?;
         let acked = started.elapsed();
-        expect(&mut subscription, &mut opener, &run, number).await?;
+        expect(&mut messages, &run, number).await?;
         let back = started.elapsed();
         (stored, received) = (stored.max(acked), received.max(back));
         latencies.push(back);
     }
     steps.done.push(("slowest acknowledgement (fsynced on a majority)", stored));
     steps.done.push(("slowest message, round trip", received));
-    publisher.close().await.during("close the publisher")?;
     if !args.encrypted {
         own_rooms::remove(&client, &subject).await;
     }
@@ -206,12 +202,11 @@ pub async fn ensure_room(client: &Client, room: CheckRoom) -> Result<Subject> {
 }
 
 /// Subscribes from now on, and waits until the subscription is live.
-pub async fn subscribe(client: &Client, subject: &Subject) -> Result<Subscription<TokioPlatform>> {
-    let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
-    let mut subscription = client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
+pub async fn subscribe(bus: &Unibus, subject: &Subject) -> Result<Messages> {
+    let mut messages = bus.subscribe(subject.as_str()).await?;
     loop {
-        match subscription.next().await {
-            Some(Ok(Item::CaughtUp)) => return Ok(subscription),
+        match messages.next_item().await {
+            Some(Ok((Item::CaughtUp, _))) => return Ok(messages),
             Some(Ok(_)) => {}
             Some(Err(error)) => return Err(error.into()),
             None => return Err(Failure::of_code(ErrorCode::Internal, "the subscription ended before it was live")),
@@ -230,14 +225,9 @@ pub fn number_of(body: &[u8], run: &str) -> Option<u64> {
     text.strip_prefix(run)?.strip_prefix(' ')?.strip_suffix('\n')?.parse().ok()
 }
 
-async fn expect(
-    subscription: &mut Subscription<TokioPlatform>,
-    opener: &mut Opener,
-    run: &str,
-    number: u64,
-) -> Result<()> {
+async fn expect(messages: &mut Messages, run: &str, number: u64) -> Result<()> {
     loop {
-        match next(subscription, opener).await {
+        match next(messages).await {
             Some(Ok(Item::Message(message))) => match number_of(&message.body, run) {
                 Some(found) if found == number => return Ok(()),
                 Some(found) => {
@@ -255,17 +245,11 @@ async fn expect(
 }
 
 /// The next item, opened if it was sealed. One that cannot be read is an error.
-pub async fn next(
-    subscription: &mut Subscription<TokioPlatform>,
-    opener: &mut Opener,
-) -> Option<std::result::Result<Item, Error>> {
-    let item = match subscription.next().await? {
-        Ok(item) => item,
-        Err(error) => return Some(Err(error)),
-    };
-    Some(opener.open(item).await.and_then(|(item, refusal)| match refusal {
-        None => Ok(item),
-        Some(refusal) => Err(Error::new(ErrorCode::Corrupt, format!("a message cannot be read: {refusal}"))),
+pub async fn next(messages: &mut Messages) -> Option<std::result::Result<Item, Error>> {
+    Some(messages.next_item().await?.and_then(|opened| match opened {
+        (item, None) => Ok(item),
+        (Item::Message(message), Some(refusal)) => Err(Error::unreadable(&message, refusal)),
+        (_, Some(refusal)) => Err(Error::new(ErrorCode::Corrupt, format!("a message cannot be read: {refusal}"))),
     }))
 }
 

@@ -7,8 +7,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
-use unibus_client::e2e::{Opener, Seals};
-use unibus_client::{Ack, Client, ClientEvent, Error, Item, Publisher, Subscription, TokioPlatform};
+use unibus_client::{Ack, Client, ClientEvent, Error, Item, Messages, RoomPublisher, Unibus};
 use unibus_proto::subject::Subject;
 
 use super::check::{Verdict, body, ensure_room, next, number_of, subscribe};
@@ -17,7 +16,7 @@ use crate::args::{CheckArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::ledger::{Counts, Ledger};
 use crate::output::Output;
-use crate::session::{During, Session, failover, sealer, seals};
+use crate::session::{During, Session, bus, failover, publisher};
 use crate::stop::interrupted;
 use crate::time::{human, now_ms, rfc3339};
 
@@ -65,10 +64,9 @@ async fn until(end: Option<Instant>) {
 }
 
 struct Watch {
-    client: Client,
+    bus: Unibus,
     subject: Subject,
-    seals: Seals,
-    publisher: Option<Publisher>,
+    publisher: Option<RoomPublisher>,
     run: String,
     next: u64,
     answers: FuturesUnordered<BoxFuture<'static, Numbered>>,
@@ -85,17 +83,15 @@ impl Watch {
     async fn start(client: Client, encrypted: bool, patience: Duration, out: Output) -> Result<Self> {
         let events = client.events();
         let subject = ensure_room(&client, CheckRoom { is_encrypted: encrypted, is_loop: true }).await?;
-        let seals = seals(&client, &subject).await?;
-        let publisher = client.publisher(&subject).patience(patience).open().await.during("open the publisher")?;
-        let run = publisher.producer_id().to_string();
-        let subscription = subscribe(&client, &subject).await?;
+        let publisher = publisher(&client, &subject, |publisher| publisher.patience(patience)).await?;
+        let run = publisher.resume_point().producer().to_string();
+        let bus = bus(client)?;
+        let messages = subscribe(&bus, &subject).await?;
         let (sender, inbox) = mpsc::channel(INBOX);
-        let opener = Opener::new(sealer(client.clone())?);
-        tokio::spawn(receive(subscription, opener, run.clone(), sender));
+        tokio::spawn(receive(messages, run.clone(), sender));
         Ok(Self {
-            client,
+            bus,
             subject,
-            seals,
             publisher: Some(publisher),
             run,
             next: 0,
@@ -143,9 +139,9 @@ impl Watch {
     async fn enqueue(&mut self, number: u64) -> std::result::Result<BoxFuture<'static, Numbered>, Error> {
         let publisher = match self.publisher.take() {
             Some(publisher) => publisher,
-            None => self.client.publisher(&self.subject).open().await?,
+            None => self.bus.publisher(self.subject.as_str()).await?,
         };
-        let answer = self.seals.enqueue(&publisher, vec![body(&self.run, number).into()]).await?.swap_remove(0);
+        let answer = publisher.enqueue(vec![body(&self.run, number).into()]).await?.swap_remove(0);
         self.publisher = Some(publisher);
         Ok(answer.map(move |answer| (number, answer)).boxed())
     }
@@ -196,7 +192,7 @@ impl Watch {
         self.failovers += 1;
         self.tell(
             "failover",
-            || failover(&self.client, &from, &to, &why),
+            || failover(self.bus.client(), &from, &to, &why),
             || json!({ "from": from, "to": to, "code": why.code.as_str(), "message": why.message }),
         )
     }
@@ -278,13 +274,8 @@ fn describe(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict:
 }
 
 /// Reads in a task of its own, so that silence on the stream is noticed while the loop is busy.
-async fn receive(
-    mut subscription: Subscription<TokioPlatform>,
-    mut opener: Opener,
-    run: String,
-    inbox: mpsc::Sender<std::result::Result<u64, Error>>,
-) {
-    while let Some(item) = next(&mut subscription, &mut opener).await {
+async fn receive(mut messages: Messages, run: String, inbox: mpsc::Sender<std::result::Result<u64, Error>>) {
+    while let Some(item) = next(&mut messages).await {
         let told = match item {
             Ok(Item::Message(message)) => match number_of(&message.body, &run) {
                 Some(number) => inbox.send(Ok(number)).await,

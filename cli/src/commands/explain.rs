@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use unibus_client::e2e::Opener;
-use unibus_client::e2e::Refusal;
+use unibus_client::e2e::{Opened, Opener, Refusal};
 use unibus_client::{Client, Item, Received, Start, SubscribeOptions};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
@@ -13,7 +12,8 @@ use crate::args::{ExplainArgs, Global};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
 use crate::parse::MessagePlace;
-use crate::session::{During, Session, sealer};
+use crate::session::{During, Session, bus};
+use crate::stored;
 
 /// A message that was requested by its sequence.
 pub struct Found {
@@ -21,8 +21,6 @@ pub struct Found {
     pub message: Received,
     /// The reason why it cannot be read.
     pub refusal: Option<Refusal>,
-    /// Its room is encrypted.
-    pub was_sealed: bool,
 }
 
 /// The message at a sequence.
@@ -42,10 +40,9 @@ pub async fn message_at(
         None => return Err(Failure::local(format!("{step}: there is no such message yet"))),
     };
     let (item, refusal) = opener.open(item).await.during(step)?;
-    let was_sealed = opener.has_opened();
     opener.finish().await.during(step)?;
     match item {
-        Item::Message(message) if message.sequence.0 == *sequence => Ok(Found { message, refusal, was_sealed }),
+        Item::Message(message) if message.sequence.0 == *sequence => Ok(Found { message, refusal }),
         Item::Roster(change) if change.sequence.0 == *sequence => Err(Failure::local(format!(
             "{step}: this entry is a change of the room's members or settings, not a message"
         ))
@@ -60,12 +57,11 @@ pub async fn message_at(
 
 /// Runs `explain`; the number is the exit code: 0 if the message can be read.
 pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8> {
-    let client = Session::open(global, out)?.client;
+    let bus = bus(Session::open(global, out)?.client)?;
     let step = format!("explain {} {}", args.subject, args.sequence);
     let place = MessagePlace { subject: args.subject.clone(), sequence: args.sequence };
-    let mut opener = Opener::new(sealer(client.clone())?);
-    let Found { message, refusal, was_sealed } =
-        message_at(&client, &mut opener, &place, &step, global.timeout).await?;
+    let Opened { message, refusal, is_plain } = stored::message(&bus, &place, &step).await?;
+    let was_sealed = !is_plain;
     let words = in_words(&message, refusal, was_sealed);
     let code = refusal.map(Refusal::as_str);
     out.either(

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 use unibus_proto::files::{FileError, Identity, predecessors_key};
 use unibus_proto::v1::DeviceKind;
@@ -11,6 +10,7 @@ use crate::args::{AboutArgs, IdentityCommand, IdentityNewArgs};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
 use crate::passphrase;
+pub use crate::random::fill;
 use crate::time;
 
 /// Runs a command of `identity`.
@@ -75,18 +75,6 @@ fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
     identity.replace(file, passphrase.as_deref().map(String::as_str), fill).map_err(failed)?;
     let name = file.display().to_string();
     out.either("identity", || json!({ "identity_file": name, "sealed": seals }), || format!("{name} is {step}ed"))
-}
-
-/// Fills `bytes` with randomness for keys.
-pub fn fill(bytes: &mut [u8]) {
-    SystemRandom::new().fill(bytes).expect("the operating system has randomness");
-}
-
-/// A unique word: 16 hexadecimal digits.
-pub fn random_word() -> String {
-    let mut bytes = [0; 8];
-    fill(&mut bytes);
-    hex::encode(bytes)
 }
 
 /// Refuses options with which no node would let a device sign in.

@@ -1,18 +1,18 @@
 //! `room member`.
 
 use serde_json::{Value, json};
-use unibus_client::Client;
 use unibus_client::e2e::GivenHistory;
+use unibus_client::{AddedMember, Client};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{AppendRosterResponse, RoomMember, RoomRole};
+use unibus_proto::v1::{RoomMember, RoomRole};
 
 use super::room::{hex, role_name};
 use crate::args::{Global, MemberCommand};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
-use crate::session::{During, Session, confirm, sealer};
+use crate::session::{During, Session, bus, confirm};
 
 /// Runs a command of `room member`.
 pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Result<()> {
@@ -21,14 +21,15 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
         MemberCommand::List { subject } => list_members(&client, subject, out).await,
         MemberCommand::Add { subject, user, role } => {
             let done = add(&client, subject, user, (*role).into()).await?;
-            told(out, subject, user, role_name((*role).into()), done.sequence)?;
-            if let Some(given) = give_history(&client, subject, user).await? {
+            told(out, subject, user, role_name((*role).into()), done.sequence.0)?;
+            if let Some(given) = done.history.during(sharing(subject, user))? {
                 out.hint(describe_given(&given, subject, user));
             }
             Ok(())
         }
         MemberCommand::Share { subject, user } => {
-            let given = give_history(&client, subject, user).await?.ok_or_else(|| {
+            let given = bus(client)?.share_history(subject.as_str(), user.as_str()).await;
+            let given = given.during(sharing(subject, user))?.ok_or_else(|| {
                 Failure::of_code(
                     ErrorCode::Forbidden,
                     format!(
@@ -67,19 +68,15 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
     }
 }
 
-/// Adds a member. A user whom this device knows is added with the known key, whatever a node says now.
-pub async fn add(client: &Client, subject: &Subject, user: &Handle, role: RoomRole) -> Result<AppendRosterResponse> {
-    let step = format!("add {user} to room {subject}");
-    let done = match sealer(client.clone())?.known(user).await.during(&step)? {
-        Some(known) => client.add_known_member(subject, user, role, known.fingerprint).await,
-        None => client.add_member(subject, user, role).await,
-    };
-    done.during(step).map_err(|failure| unknown_user(failure, user))
+/// Adds a member, who also gets the keys of earlier messages if the room shares its history.
+pub async fn add(client: &Client, subject: &Subject, user: &Handle, role: RoomRole) -> Result<AddedMember> {
+    let added = bus(client.clone())?.add_member(subject.as_str(), user.as_str(), role).await;
+    added.during(format!("add {user} to room {subject}")).map_err(|failure| unknown_user(failure, user))
 }
 
-/// Gives a member the keys of earlier messages, if the room shares its history.
-pub async fn give_history(client: &Client, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>> {
-    sealer(client.clone())?.share_history(subject, user).await.during(format!("share {subject} with {user}"))
+/// Names the step that gives a member the keys of earlier messages.
+pub fn sharing(subject: &Subject, user: &Handle) -> String {
+    format!("share {subject} with {user}")
 }
 
 fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> String {

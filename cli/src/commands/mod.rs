@@ -44,9 +44,6 @@ mod verify;
 use clap_complete::generate;
 use unibus_client::in_trace;
 
-pub use blob::is_plain;
-pub use explain::message_at;
-pub use identity::random_word;
 pub use range::start_at;
 
 use crate::args::{self, Cli, Command, CompletionsArgs, ManArgs};

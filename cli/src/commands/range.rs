@@ -79,11 +79,7 @@ impl Range {
 
 /// The position that an option names.
 pub fn start_at(from: StartAt) -> Start {
-    match from {
-        StartAt::Latest => Start::Latest,
-        StartAt::Earliest => Start::Earliest,
-        StartAt::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
-    }
+    from.into()
 }
 
 /// The start of the last `count` messages of each room.

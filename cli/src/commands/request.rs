@@ -3,11 +3,12 @@
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout_at};
-use unibus_client::{Asked, Item, Received, Replier};
+use unibus_client::{Item, Received, Request};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::subject::Subject;
@@ -18,7 +19,7 @@ use crate::args::{Global, ReplyArgs, RequestArgs};
 use crate::body;
 use crate::exit::{Failure, Happened, Result};
 use crate::output::{Output, count};
-use crate::session::{During, Session, keys_dir};
+use crate::session::{During, Session, bus};
 use crate::stop::{Stop, interrupted};
 use crate::waits::Waits;
 
@@ -27,9 +28,8 @@ const PART_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs `request`.
 pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
+    let bus = bus(Session::open(global, out)?.client)?;
     let step = format!("request to {}", args.subject);
-    let keys = keys_dir()?;
     let question = match is_literal(std::env::args_os().skip(1), &args.body) {
         true => args.body.clone().into_bytes(),
         false => body::read(&args.body).await.map_err(|failure| failure.during(&step))?,
@@ -41,10 +41,7 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
             unread = output.write_all(part).and_then(|()| output.flush()).err();
         }
     };
-    let ask = async {
-        let mut requester = client.requester(&args.subject, &keys).await?;
-        requester.request_in_parts(question, global.timeout, show).await
-    };
+    let ask = bus.request_in_parts(args.subject.as_str(), question, global.timeout, show);
     let reply = tokio::select! {
         reply = ask => reply.during(&step).map_err(|failure| name_remedy(failure, &args.subject))?,
         () = interrupted() => return Err(Failure::interrupted()),
@@ -88,39 +85,27 @@ fn name_remedy(failure: Failure, room: &Subject) -> Failure {
 pub async fn reply(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     let (client, waits) = Waits::open(global, out)?;
     let step = format!("reply in {}", args.subject);
-    let mut replier = client.replier(&args.subject, &keys_dir()?).await.during(&step)?;
+    let service = bus(client)?.serve(args.subject.as_str()).await.during(&step)?;
     out.hint(format!("answering in {}; press Ctrl-C to stop", args.subject));
-    let (stop, mut answered) = (Stop::listen(), 0);
-    let ended = loop {
-        if args.count == Some(answered) {
-            break Ok(());
-        }
-        if stop.is_wanted() {
-            break Err(Failure::interrupted());
-        }
-        let asked = tokio::select! {
-            asked = replier.next() => asked.during(&step)?,
-            () = stop.wanted() => break Err(Failure::interrupted()),
-        };
+
+    let stop = Stop::listen();
+    let command: Arc<[String]> = args.command.clone().into();
+    let streams = args.stream;
+    let handle = |request| {
         waits.over();
-        // A request that was taken is finished, because no other replier has it.
-        match answer(args, &asked, &mut replier).await {
-            Ok(answer) => replier.reply(&asked, answer).await,
-            Err(why) => {
-                out.hint(format!("failed: {why}"));
-                replier.refuse(&asked, why).await
-            }
-        }
-        .during(&step)?;
-        answered += 1;
+        let command = command.clone();
+        async move { answer(&command, streams, &request).await.inspect_err(|why| out.hint(format!("failed: {why}"))) }
     };
+    // A request that was taken is finished even after Ctrl-C, because no other replier has it.
+    let serving = service.limit(args.count.unwrap_or(u64::MAX)).run_until(stop.wanted(), handle);
+    let answered = serving.await.during(&step)?;
     out.hint(format!("done: {}", count(answered, "request")));
-    ended
+    if args.count == Some(answered) { Ok(()) } else { Err(Failure::interrupted()) }
 }
 
 /// The output of the command, or the reason why there is no answer.
-async fn answer(args: &ReplyArgs, asked: &Asked, replier: &mut Replier) -> std::result::Result<Vec<u8>, String> {
-    let [name, arguments @ ..] = &args.command[..] else { return Err("there is nothing to run".into()) };
+async fn answer(command: &[String], streams: bool, asked: &Request) -> std::result::Result<Vec<u8>, String> {
+    let [name, arguments @ ..] = command else { return Err("there is nothing to run".into()) };
     let child = program::command(name, arguments, &asked.message).stdout(Stdio::piped()).spawn();
     let mut child = child.map_err(|error| format!("run {name:?}: {error}"))?;
     let mut output = child.stdout.take().expect("it is piped");
@@ -131,7 +116,7 @@ async fn answer(args: &ReplyArgs, asked: &Asked, replier: &mut Replier) -> std::
             let mut is_open = output.read_buf(&mut written).await? > 0;
             let until = Instant::now() + PART_EVERY;
             while is_open
-                && args.stream
+                && streams
                 && let Ok(read) = timeout_at(until, output.read_buf(&mut written)).await
             {
                 is_open = read? > 0;
@@ -143,9 +128,9 @@ async fn answer(args: &ReplyArgs, asked: &Asked, replier: &mut Replier) -> std::
             if !is_open {
                 return Ok(());
             }
-            if args.stream {
+            if streams {
                 // A lost part comes with the answer.
-                drop(replier.show(asked, shown, written[shown..].to_vec()).await);
+                drop(asked.show(shown, written[shown..].to_vec()).await);
             }
         }
     };

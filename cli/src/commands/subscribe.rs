@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::future::pending;
 use std::time::Duration;
 
-use unibus_client::{Item, Messages, SubscribeOptions, Unibus};
+use unibus_client::{Item, Messages, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 
 use super::range::Range;
@@ -13,7 +13,7 @@ use crate::args::{Global, SubArgs};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
 use crate::reader::{self, Reader};
-use crate::session::{During, keys_dir};
+use crate::session::{During, bus};
 use crate::stop::interrupted;
 use crate::time::human;
 use crate::waits::Waits;
@@ -28,7 +28,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     }
     let (client, waits) = Waits::open(global, out)?;
     let step = format!("subscribe to {}", args.filter);
-    let bus = Unibus::from_client(client.clone()).keys_in(keys_dir()?);
+    let bus = bus(client.clone())?;
     let reader = Reader::of_stdout();
     let mut stop = std::pin::pin!(interrupted());
     let opening = async {

@@ -9,12 +9,10 @@ use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use futures::stream;
+use futures::TryStreamExt;
 use http_body_util::BodyExt;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
-use unibus_client::e2e::Opener;
-use unibus_client::{BlobReader, Message, TokioPlatform};
 use unibus_proto::code::ErrorCode;
 
 use super::Gate;
@@ -22,9 +20,9 @@ use super::config::Verb;
 use super::problem::Problem;
 use super::request::subject;
 use super::routes::{Answered, object};
-use crate::commands::{is_plain, message_at};
-use crate::parse::MessagePlace;
-use crate::session::{During, sealer};
+use crate::parse::{MessagePlace, is_plain};
+use crate::session::{During, publisher};
+use crate::stored;
 
 /// Longest wait for the next bytes of a body.
 const BODY_PATIENCE: Duration = Duration::from_secs(30);
@@ -42,7 +40,8 @@ pub async fn put(
     }
     let found = gate.rooms.get(&room).await?;
     let step = format!("put {name} into {room}");
-    let mut writer = found.client.write_blob(found.id, &name).await.during(&step)?;
+    let publisher = publisher(&found.client, &room, |publisher| publisher).await?;
+    let mut writer = found.bus.begin_file(&publisher, &name).await.during(&step)?;
     let mut body = request.into_body();
     loop {
         let late = |_| {
@@ -55,9 +54,9 @@ pub async fn put(
             writer.write(&data).await.during(&step)?;
         }
     }
-    let blob = writer.finish().await.during(&step)?;
-    let sequence = found.publish(vec![Message::of_blob(&blob)], None).await?.first.sequence.0;
-    Ok(object("file", json!({ "subject": room.as_str(), "sequence": sequence, "name": name, "size": blob.size })))
+    let file = writer.finish().await.during(&step)?;
+    let sequence = file.sequence.0;
+    Ok(object("file", json!({ "subject": room.as_str(), "sequence": sequence, "name": name, "size": file.size })))
 }
 
 /// Reads a file.
@@ -70,31 +69,22 @@ pub async fn get(
     gate.authorize(request.headers(), Verb::Subscribe, &subject)?;
     let sequence = place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence")))?;
     let room = gate.rooms.get(&subject).await?;
-    let (place, step) = (MessagePlace { subject, sequence }, format!("get the file {}/{sequence}", room.subject));
-    let mut opener = Opener::new(sealer(room.client.clone())?);
-    let found = message_at(&room.client, &mut opener, &place, &step, room.patience).await?;
+    let place = MessagePlace { subject, sequence };
+    let step = format!("get the file {place}");
+    let found = stored::message(&room.bus, &place, &step).await?;
     let none = || {
         Problem::new(StatusCode::NOT_FOUND, ErrorCode::Invalid, format!("{step}: that message does not contain a file"))
     };
-    let blob = found.message.blob().filter(|_| found.refusal.is_none()).ok_or_else(none)?;
-    let name = utf8_percent_encode(&blob.name, NON_ALPHANUMERIC).to_string();
-    let reader = room.client.read_blob(room.id, blob).during(&step)?;
+    let message = found.into_message().map_err(|_| none())?;
+    let file = room.bus.file_of(&message).during(&step)?.ok_or_else(none)?;
+    let name = utf8_percent_encode(file.name(), NON_ALPHANUMERIC).to_string();
     let head = [
         // Browsers save the file, whatever its kind, and do not run it.
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}")),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff".into()),
     ];
-    Ok((head, Body::from_stream(stream::unfold(Some(reader), part))).into_response())
-}
-
-type Reader = BlobReader<TokioPlatform>;
-
-/// The next part. An error, even after the last part, aborts the answer, so that it does not look complete.
-async fn part(reader: Option<Reader>) -> Option<(io::Result<bytes::Bytes>, Option<Reader>)> {
-    let mut reader = reader?;
-    match reader.next().await {
-        Ok(part) => Some((Ok(part?), Some(reader))),
-        Err(error) => Some((Err(io::Error::other(error.message)), None)),
-    }
+    // An error, even after the last part, aborts the answer, so that it does not look complete.
+    let parts = file.into_stream().map_err(|error| io::Error::other(error.message));
+    Ok((head, Body::from_stream(parts)).into_response())
 }

@@ -24,7 +24,6 @@ mod routes;
 mod secret;
 mod server;
 mod tail;
-mod together;
 mod work;
 mod writer;
 
@@ -43,6 +42,7 @@ use unibus_proto::files::data_dir;
 use crate::args::Global;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
+use crate::session::bus;
 use crate::stop::Stop;
 use crate::waits::Waits;
 use config::Config;
@@ -84,7 +84,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
     let keys = open_keys(&client, out);
     let gate = Arc::new(Gate {
-        rooms: Rooms::new(client, config.patience).remember(keys),
+        rooms: Rooms::new(bus(client)?, config.patience).remember(keys),
         memory: Memory::default(),
         stop: Stop::listen(),
         config: RwLock::new(Arc::new(config)),

@@ -39,7 +39,7 @@ impl Room {
             );
             return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("omit the idempotency key"));
         }
-        let publisher = self.writer(ttl).await?.0.publisher.clone();
+        let publisher = self.writer(ttl).await?.0;
         if publisher.likes_many() && messages.len() > 1 {
             let message = format!(
                 "{step}: found {} messages with one idempotency key, but an encrypted room allows only one message \

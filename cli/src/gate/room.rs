@@ -1,37 +1,47 @@
-//! The state of a room that all requests share: their publishers, one live subscription, one device that seals and
-//! opens.
+//! The state of a room that all requests share: their publishers, one live subscription, and one reader that
+//! decrypts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
+use unibus_client::e2e::Opened;
+use unibus_client::{Client, Error, ErrorCode, Reader, Received, Start, Unibus};
 use unibus_proto::id::RoomId;
-use unibus_proto::position::Sequence;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 
 use super::entry::{Entry, describe};
 use super::keys::{Keys, LongKeys};
 use super::tail::Tail;
 use super::writer::Writers;
 use crate::exit::Result;
-use crate::session::{During, sealer};
+use crate::session::During;
 
 /// Rooms that are kept open; unused ones are closed first.
 const ROOMS_MAX: usize = 1_000;
-/// Bytes of a page; one message may be longer.
+/// Bytes of a rendered page; one message may be longer.
 const PAGE_BYTES_MAX: usize = 4 << 20;
+/// Time for which a lookup of a subject is trusted. A subject can pass to a new room, but a busy room should not
+/// cost a lookup for each request.
+const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The rooms that requests have named.
 pub struct Rooms {
-    client: Client,
+    bus: Unibus,
     patience: Duration,
     keys: Option<Keys>,
-    open: Mutex<BTreeMap<Subject, (Arc<Room>, Instant)>>,
+    open: Mutex<BTreeMap<RoomId, Open>>,
+}
+
+/// A room that is kept open.
+struct Open {
+    room: Arc<Room>,
+    used: Instant,
+    /// The last time that the room's subject was found to stand for it.
+    looked_up: Instant,
 }
 
 /// A room.
@@ -40,10 +50,11 @@ pub struct Room {
     pub subject: Subject,
     /// True if messages are stored; otherwise they are sent to the current subscribers.
     pub is_stored: bool,
+    pub(super) bus: Unibus,
     pub(super) client: Client,
     pub(super) id: RoomId,
     pub(super) patience: Duration,
-    pub(super) opener: Arc<tokio::sync::Mutex<Opener>>,
+    reader: Reader,
     pub(super) writers: Mutex<Writers>,
     /// The gate's memory of keys; `None` if only nodes remember them.
     pub(super) keys: Option<Keys>,
@@ -60,9 +71,9 @@ pub struct Page {
 }
 
 impl Rooms {
-    /// Rooms of the cluster that `client` signs in to.
-    pub fn new(client: Client, patience: Duration) -> Self {
-        Self { client, patience, keys: None, open: Mutex::default() }
+    /// Rooms of the cluster that `bus` signs in to.
+    pub fn new(bus: Unibus, patience: Duration) -> Self {
+        Self { bus, patience, keys: None, open: Mutex::default() }
     }
 
     /// Remembers idempotency keys in a file as well, for rooms with more keys than nodes can remember.
@@ -70,50 +81,60 @@ impl Rooms {
         Self { keys, ..self }
     }
 
-    /// The room of a subject.
+    /// Returns the room that a subject stands for.
     pub async fn get(&self, subject: &Subject) -> Result<Arc<Room>> {
-        if let Some((room, used)) = self.open().get_mut(subject) {
-            *used = Instant::now();
-            return Ok(room.clone());
+        self.get_within(subject, LOOKUP_LIFETIME).await
+    }
+
+    /// Like [`get`](Self::get), without a lookup if the subject is known. Use it only for [`Room::publish`], which
+    /// finds a new room by itself.
+    pub async fn get_to_publish(&self, subject: &Subject) -> Result<Arc<Room>> {
+        self.get_within(subject, Duration::MAX).await
+    }
+
+    async fn get_within(&self, subject: &Subject, lookup_lifetime: Duration) -> Result<Arc<Room>> {
+        if let Some(open) = self.open.lock().values_mut().find(|open| open.room.subject == *subject)
+            && open.looked_up.elapsed() < lookup_lifetime
+        {
+            open.used = Instant::now();
+            return Ok(open.room.clone());
         }
+
         let step = format!("room {subject}");
-        let found = self.client.room(subject).await.during(&step)?;
+        let found = self.bus.room(subject.as_str()).await.during(&step)?;
         let id =
             RoomId::from_bytes(&found.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()));
-        let policy = found.policy.unwrap_or_default();
+        let id = id.during(&step)?;
         let room = Arc::new(Room {
             subject: subject.clone(),
-            is_stored: policy.persist,
-            client: self.client.clone(),
-            id: id.during(&step)?,
+            is_stored: found.policy.is_some_and(|policy| policy.persist),
+            bus: self.bus.clone(),
+            client: self.bus.client().clone(),
+            id,
             patience: self.patience,
-            opener: Arc::new(tokio::sync::Mutex::new(Opener::new(sealer(self.client.clone())?))),
+            reader: self.bus.reader().during(&step)?,
             writers: Mutex::default(),
             keys: self.keys.clone(),
             long_keys: LongKeys::default(),
             tail: tokio::sync::Mutex::default(),
         });
-        let mut open = self.open();
-        if open.len() >= ROOMS_MAX {
-            let idle = open.iter().filter(|(_, (room, _))| Arc::strong_count(room) == 1);
-            let oldest = idle.min_by_key(|(_, (_, used))| *used).map(|(subject, _)| subject.clone());
-            oldest.map(|subject| open.remove(&subject));
-        }
-        // Another request may have opened it first.
-        Ok(open.entry(subject.clone()).or_insert((room, Instant::now())).0.clone())
-    }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Subject, (Arc<Room>, Instant)>> {
-        self.open.lock()
+        let mut open = self.open.lock();
+        open.retain(|known, open| *known == id || open.room.subject != *subject);
+        if open.len() >= ROOMS_MAX && !open.contains_key(&id) {
+            let idle = open.iter().filter(|(_, open)| Arc::strong_count(&open.room) == 1);
+            let oldest = idle.min_by_key(|(_, open)| open.used).map(|(id, _)| *id);
+            oldest.map(|id| open.remove(&id));
+        }
+        // A room that is already open keeps its state.
+        let room = open.remove(&id).map_or(room, |known| known.room);
+        let now = Instant::now();
+        open.insert(id, Open { room: room.clone(), used: now, looked_up: now });
+        Ok(room)
     }
 }
 
 impl Room {
-    /// The filter that selects only this room.
-    pub(super) fn filter(&self) -> SubjectFilter {
-        self.subject.as_str().parse().expect("a subject is a filter that selects itself")
-    }
-
     /// The highest sequence that is stored.
     pub async fn head(&self) -> Result<u64> {
         Ok(self.client.room(self.id).await.during(format!("room {}", self.subject))?.head)
@@ -122,24 +143,18 @@ impl Room {
     /// Up to `count` messages from a position on, as far as they are stored now.
     pub async fn history(&self, start: Start, count: usize) -> Result<Page> {
         let step = format!("read {}", self.subject);
-        let options =
-            SubscribeOptions { until_end: true, patience: Some(self.patience), ..SubscribeOptions::default() };
-        let mut subscription = self.client.subscribe(&self.filter(), start, options).await.during(&step)?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        while entries.len() < count && bytes < PAGE_BYTES_MAX {
-            let Some(item) = subscription.next().await else { break };
-            let opened = self.opener.lock().await.open(item.during(&step)?).await.during(&step)?;
-            if let (Item::Message(message), refusal) = opened {
-                let entry = Entry::new(message.sequence.0, &message, refusal);
-                bytes += entry.size();
-                entries.push(Arc::new(entry));
+        let page = self.reader.read(self.subject.as_str(), start, count).await.during(step)?;
+        let mut entries = Vec::with_capacity(page.messages.len());
+        let mut bytes = 0;
+        for Opened { message, refusal, .. } in page.messages {
+            if bytes >= PAGE_BYTES_MAX {
+                return Ok(Page { entries, next: message.sequence.0 });
             }
+            let entry = Entry::new(message.sequence.0, &message, refusal);
+            bytes += entry.size();
+            entries.push(Arc::new(entry));
         }
-        self.opener.lock().await.finish().await.during(&step)?;
-        let first = if let Start::Sequence(Sequence(first)) = start { first } else { 0 };
-        let after_last = entries.last().map_or(first, |entry| entry.place + 1);
-        let next = subscription.positions().get(&self.id).map_or(after_last, |next| next.0.max(after_last));
-        Ok(Page { entries, next })
+        Ok(Page { entries, next: page.next.0 })
     }
 
     /// The sequence of the first of the last `count` messages.
@@ -154,18 +169,7 @@ impl Room {
 
     /// The JSON form of a message, and its body; `None` while it cannot be opened.
     pub(super) async fn read(&self, message: Received) -> std::result::Result<Option<(Value, Bytes)>, Error> {
-        let (item, refusal) = self.opener.lock().await.open(Item::Message(message)).await?;
-        self.opener.lock().await.finish().await?;
-        let Item::Message(message) = item else { return Ok(None) };
-        Ok(refusal.is_none().then(|| (describe(&message, None), message.body)))
-    }
-
-    /// Opens a message and renders it at a place.
-    pub(super) async fn open(&self, message: Received, place: u64) -> std::result::Result<Entry, Error> {
-        let (item, refusal) = self.opener.lock().await.open(Item::Message(message)).await?;
-        match item {
-            Item::Message(message) => Ok(Entry::new(place, &message, refusal)),
-            _ => Err(Error::new(ErrorCode::Internal, "a message was opened as something else")),
-        }
+        let readable = self.reader.open(vec![message]).await?.pop().filter(|opened| opened.refusal.is_none());
+        Ok(readable.map(|opened| (describe(&opened.message, None), opened.message.body)))
     }
 }

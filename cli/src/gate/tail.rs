@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use unibus_client::{Error, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+use unibus_client::{ErrorCode, Item, Messages, Start};
 use unibus_proto::position::Sequence;
 
 use super::entry::Entry;
@@ -95,16 +95,14 @@ impl Room {
         if let Some(tail) = shared.upgrade().filter(|tail| locked(&tail.ring).ended.is_none()) {
             return Ok(tail);
         }
-        let (step, filter) = (format!("follow {}", self.subject), self.filter());
-        self.opener.lock().await.expect(&filter).await.during(&step)?;
-        let subscription = self.client.subscribe(&filter, Start::Latest, SubscribeOptions::default());
-        let subscription = subscription.await.during(&step)?;
-        let next = subscription.positions().get(&self.id).map_or(1, |next| next.0);
+        let step = format!("follow {}", self.subject);
+        let messages = self.bus.subscribe(self.subject.as_str()).await.during(&step)?;
+        let next = messages.position(self.id).map_or(1, |next| next.0);
         let ring = Arc::new(Mutex::new(Ring { from: next, next, ..Ring::default() }));
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
         let task = tokio::spawn(async move {
-            let failure = room.keep(subscription, &kept, || change.send_replace(())).await;
+            let failure = room.keep(messages, &kept, || change.send_replace(())).await;
             locked(&kept).ended = Some(failure.during(step));
             change.send_replace(());
         });
@@ -114,55 +112,38 @@ impl Room {
     }
 
     /// Keeps the messages of a subscription; returns the reason why it ended.
-    async fn keep(
-        &self,
-        mut subscription: Subscription<TokioPlatform>,
-        ring: &Mutex<Ring>,
-        tell: impl Fn(),
-    ) -> Failure {
+    async fn keep(&self, mut messages: Messages, ring: &Mutex<Ring>, tell: impl Fn()) -> Failure {
+        let mut untold = 0;
         loop {
-            let mut item = subscription.next().await;
-            let mut ready = 0;
-            while let Some(received) = item.take() {
-                let next = locked(ring).next;
-                let entry = match received {
-                    Ok(Item::Message(message)) => self.open_patiently(message, next).await,
-                    Ok(_) => Ok(None),
-                    Err(error) => Err(error),
-                };
-                match entry {
-                    Ok(entry) => entry.into_iter().for_each(|entry| locked(ring).push(entry)),
-                    Err(error) => return error.into(),
+            match messages.next_item().await {
+                Some(Ok((Item::Message(message), refusal))) => {
+                    let place = if message.ephemeral { locked(ring).next } else { message.sequence.0 };
+                    let entry = Entry::new(place, &message, refusal);
+                    locked(ring).push(entry);
                 }
-                ready += 1;
-                if ready < READY_MAX {
-                    item = subscription.received();
+                Some(Ok(_)) => {}
+                // The next call tries the same message again.
+                Some(Err(error)) if error.is_transient() => {
+                    tell();
+                    tokio::time::sleep(PAUSE).await;
                 }
+                Some(Err(error)) => return error.into(),
+                None => return Failure::of_code(ErrorCode::Draining, "the subscription has ended"),
             }
-            if ready == 0 {
-                return Failure::of_code(unibus_client::ErrorCode::Draining, "the subscription has ended");
+            untold += 1;
+            if untold < READY_MAX && messages.has_more() {
+                continue;
             }
+
             if self.is_stored
-                && let Some(next) = subscription.positions().get(&self.id)
+                && let Some(next) = messages.position(self.id)
             {
                 // Other entries take a sequence as well.
                 let mut ring = locked(ring);
                 ring.next = ring.next.max(next.0);
             }
+            untold = 0;
             tell();
-            if let Err(error) = self.opener.lock().await.finish().await {
-                return error.into();
-            }
-        }
-    }
-
-    async fn open_patiently(&self, message: Received, next: u64) -> std::result::Result<Option<Entry>, Error> {
-        let place = if message.ephemeral { next } else { message.sequence.0 };
-        loop {
-            match self.open(message.clone(), place).await {
-                Err(error) if error.is_transient() => tokio::time::sleep(PAUSE).await,
-                entry => return entry.map(Some),
-            }
         }
     }
 

@@ -7,26 +7,19 @@ use unibus_client::{Ack, Error, Message, PublisherBuilder, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use super::room::Room;
-use super::together::Together;
 use crate::exit::{Failure, Result};
 use crate::session::publisher;
 
 /// Publishers that a room keeps open; beyond that, the one that was used longest ago is closed.
 const WRITERS_MAX: usize = 8;
 
-/// A publisher, and the posts that wait for it.
-pub(super) struct Writer {
-    pub publisher: Arc<RoomPublisher>,
-    together: Together,
-}
-
 /// The open publishers of a room by the time to live of their messages; the last one was used last.
 #[derive(Default)]
-pub(super) struct Writers(Vec<(Option<Duration>, Arc<Writer>)>);
+pub(super) struct Writers(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
 
 impl Writers {
     /// The writer for a time to live; if there is none, `new` becomes it.
-    fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<Writer>>) -> Option<Arc<Writer>> {
+    fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<RoomPublisher>>) -> Option<Arc<RoomPublisher>> {
         let known = self.0.iter().position(|(known, _)| *known == ttl).map(|at| self.0.remove(at).1);
         let writer = known.or(new)?;
         if self.0.len() >= WRITERS_MAX {
@@ -36,7 +29,7 @@ impl Writers {
         Some(writer)
     }
 
-    fn forget(&mut self, writer: &Arc<Writer>) {
+    fn forget(&mut self, writer: &Arc<RoomPublisher>) {
         self.0.retain(|(_, known)| !Arc::ptr_eq(known, writer));
     }
 }
@@ -56,31 +49,31 @@ impl Published {
 }
 
 /// Answers to a batch, and the first error.
-pub(super) struct Sent {
-    pub acks: Vec<Ack>,
-    pub error: Option<Error>,
-}
-
-impl Sent {
-    /// Nothing is known to be stored.
-    pub fn failed(error: Error) -> Self {
-        Self { acks: Vec::new(), error: Some(error) }
-    }
+struct Sent {
+    acks: Vec<Ack>,
+    error: Option<Error>,
 }
 
 /// Publishes messages in order, and waits for all answers.
-pub(super) async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> Sent {
-    let mut sent = Sent { acks: Vec::with_capacity(messages.len()), error: None };
-    match publisher.enqueue(messages).await {
-        Ok(answers) => {
-            for answer in answers {
-                match answer.await {
-                    Ok(ack) => sent.acks.push(ack),
-                    Err(error) => drop(sent.error.get_or_insert(error)),
-                }
-            }
+async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> Sent {
+    let failed = |error| Sent { acks: Vec::new(), error: Some(error) };
+    // Concurrent calls of `send` share the work of encrypting.
+    let messages = match <[Message; 1]>::try_from(messages) {
+        Ok([message]) => {
+            return publisher.send(message).await.map_or_else(failed, |ack| Sent { acks: vec![ack], error: None });
         }
-        Err(error) => return Sent::failed(error),
+        Err(messages) => messages,
+    };
+    let answers = match publisher.enqueue(messages).await {
+        Ok(answers) => answers,
+        Err(error) => return failed(error),
+    };
+    let mut sent = Sent { acks: Vec::with_capacity(answers.len()), error: None };
+    for answer in answers {
+        match answer.await {
+            Ok(ack) => sent.acks.push(ack),
+            Err(error) => drop(sent.error.get_or_insert(error)),
+        }
     }
     sent
 }
@@ -91,11 +84,7 @@ impl Room {
         let begun = Instant::now();
         loop {
             let (writer, is_new) = self.writer(ttl).await?;
-            let publisher = &writer.publisher;
-            let Sent { acks, error } = match publisher.likes_many() {
-                true => writer.together.send(publisher, messages.clone()).await,
-                false => send(publisher, messages.clone()).await,
-            };
+            let Sent { acks, error } = send(&writer, messages.clone()).await;
             let Some(error) = error else { return Ok(Published::of(&acks).expect("there is a message")) };
             self.writers.lock().forget(&writer);
             // A publisher that failed with another request's message sends nothing more, so a new one is used.
@@ -109,13 +98,12 @@ impl Room {
     }
 
     /// The shared writer for a time to live, and whether it was opened for this request.
-    pub(super) async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<Writer>, bool)> {
+    pub(super) async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<RoomPublisher>, bool)> {
         if let Some(writer) = self.writers.lock().get(ttl, None) {
             return Ok((writer, false));
         }
         let set = |publisher: PublisherBuilder<_>| if let Some(ttl) = ttl { publisher.ttl(ttl) } else { publisher };
-        let publisher = Arc::new(publisher(&self.client, &self.subject, set).await?);
-        let new = Arc::new(Writer { publisher, together: Together::default() });
+        let new = Arc::new(publisher(&self.client, &self.subject, set).await?);
         Ok((self.writers.lock().get(ttl, Some(new.clone())).unwrap_or(new), true))
     }
 }

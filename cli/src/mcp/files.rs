@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use unibus_client::{Client, Message};
+use unibus_client::{FileReader, StoredFile, Unibus};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Blob;
 
 use crate::exit::{Failure, Result};
-use crate::session::During;
+use crate::parse::is_plain;
+use crate::session::{During, publisher};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 256 << 10;
@@ -30,7 +30,7 @@ impl Folder {
                 .remedy("ask the user to start the server with: unibusctl mcp --files DIR")
         };
         let dir = self.0.as_ref().ok_or_else(none)?;
-        if !crate::commands::is_plain(name) {
+        if !is_plain(name) {
             return Err(Failure::local(format!(
                 "files: found {name:?}, expected the name of a file without directories"
             )));
@@ -57,8 +57,8 @@ impl Folder {
         Ok(json!({ "files": files, "more": more }))
     }
 
-    /// Stores a file of the directory in a room; returns the message that names it.
-    pub async fn send(&self, client: &Client, room: &Subject, name: &str) -> Result<Message> {
+    /// Stores a file of the directory in a room.
+    pub async fn send(&self, bus: &Unibus, room: &Subject, name: &str) -> Result<StoredFile> {
         let (path, step) = (self.path(name)?, format!("send the file {name:?} to {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         let metadata = fs::symlink_metadata(&path).map_err(failed)?;
@@ -66,7 +66,8 @@ impl Folder {
             return Err(Failure::local(format!("{step}: it is not a regular file")));
         }
         let mut file = tokio::fs::File::open(&path).await.map_err(failed)?;
-        let mut writer = client.write_blob(room, name).await.during(&step)?;
+        let publisher = publisher(bus.client(), room, |publisher| publisher).await?;
+        let mut writer = bus.begin_file(&publisher, name).await.during(&step)?;
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let read = file.read(&mut buffer).await.map_err(failed)?;
@@ -75,11 +76,11 @@ impl Folder {
             }
             writer.write(&buffer[..read]).await.during(&step)?;
         }
-        Ok(Message::of_blob(&writer.finish().await.during(&step)?))
+        writer.finish().await.during(&step)
     }
 
     /// Writes a file of a room into the directory, where it appears once it is complete.
-    pub async fn fetch(&self, client: &Client, room: &Subject, blob: Blob, name: &str) -> Result<Value> {
+    pub async fn fetch(&self, room: &Subject, mut reader: FileReader, name: &str) -> Result<Value> {
         let (path, step) = (self.path(name)?, format!("fetch the file {name:?} from {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         if fs::symlink_metadata(&path).is_ok() {
@@ -87,8 +88,7 @@ impl Folder {
                 .remedy("choose another name"));
         }
         let partial = path.with_file_name(format!(".{name}.partial"));
-        let size = blob.size;
-        let mut reader = client.read_blob(room, blob).during(&step)?;
+        let size = reader.size();
         let work = async {
             let mut file = tokio::fs::File::create(&partial).await.map_err(failed)?;
             while let Some(part) = reader.next().await.during(&step)? {

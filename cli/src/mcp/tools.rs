@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
-use unibus_client::{Client, Message, Start};
+use unibus_client::{Client, Message, Start, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -13,12 +13,13 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use super::files::Folder;
 use super::inbox::{Fate, Inbox, Question, Wanted};
 use super::letter::{MARK, fitting, show};
-use crate::commands::{message_at, random_word};
 use crate::envelope::{Envelope, Place};
 use crate::exit::{Failure, Result};
 use crate::gate::room::Rooms;
 use crate::parse;
-use crate::session::{During, sealer};
+use crate::random::random_word;
+use crate::session::{During, bus};
+use crate::stored;
 
 /// The longest wait for a message, in seconds.
 const WAIT_MAX: u64 = 600;
@@ -30,7 +31,7 @@ const LIMIT: u64 = 20;
 
 /// State that the tools share.
 pub struct Tools {
-    client: Client,
+    bus: Unibus,
     rooms: Rooms,
     inbox: Inbox,
     folder: Folder,
@@ -189,9 +190,10 @@ fn own(value: Value) -> Result<Found> {
 impl Tools {
     /// Creates the tools for the client's user.
     pub fn new(client: Client, files: Option<PathBuf>, patience: Duration) -> Result<Self> {
-        let rooms = Rooms::new(client.clone(), patience);
+        let bus = bus(client.clone())?;
+        let rooms = Rooms::new(bus.clone(), patience);
         let inbox = Inbox::new(client.clone())?;
-        Ok(Self { client, rooms, inbox, folder: Folder::new(files), patience })
+        Ok(Self { bus, rooms, inbox, folder: Folder::new(files), patience })
     }
 
     /// Keeps messages with the model while the program runs.
@@ -321,8 +323,7 @@ impl Tools {
             Some(question) => question,
             // The message was finished before, or another program has shown it.
             None => {
-                let mut opener = unibus_client::e2e::Opener::new(sealer(self.client.clone())?);
-                let found = message_at(&self.client, &mut opener, place, "reply", self.patience).await?;
+                let found = stored::message(&self.bus, place, "reply").await?;
                 Question::of(&String::from_utf8_lossy(&found.message.body), &found.message.user)
             }
         };
@@ -394,21 +395,20 @@ impl Tools {
             (None, None) => own(self.folder.list()?),
             (Some(name), None) => {
                 let room = subject(arguments.required("room")?)?;
-                let message = self.folder.send(&self.client, &room, name).await?;
-                let published = self.rooms.get(&room).await?.publish(vec![message], None).await?;
-                own(json!({ "id": format!("{room}/{}", published.first.sequence) }))
+                let file = self.folder.send(&self.bus, &room, name).await?;
+                own(json!({ "id": format!("{room}/{}", file.sequence) }))
             }
             (None, Some(id)) => {
                 let place = parse::message_place(id).map_err(Failure::usage)?;
-                let mut opener = unibus_client::e2e::Opener::new(sealer(self.client.clone())?);
-                let found = message_at(&self.client, &mut opener, &place, "fetch a file", self.patience).await?;
+                let found = stored::message(&self.bus, &place, "fetch a file").await?;
                 let none = || {
                     Failure::local(format!("fetch a file: message {id} does not contain a file"))
                         .remedy("history shows which messages contain files")
                 };
-                let blob = found.message.blob().ok_or_else(none)?;
-                let name = arguments.text("name")?.map_or_else(|| blob.name.clone(), str::to_owned);
-                own(self.folder.fetch(&self.client, &place.subject, blob, &name).await?)
+                let message = found.into_message().during("fetch a file")?;
+                let file = self.bus.file_of(&message).during("fetch a file")?.ok_or_else(none)?;
+                let name = arguments.text("name")?.unwrap_or(file.name()).to_owned();
+                own(self.folder.fetch(&place.subject, file, &name).await?)
             }
             (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch, expected only one of them")
                 .remedy("call the tool once to send and once to fetch")),
@@ -419,7 +419,7 @@ impl Tools {
         let filter = arguments.text("filter")?.map(str::parse::<SubjectFilter>).transpose();
         let filter = filter.map_err(|error| Failure::usage(error.to_string()))?;
         let (rooms, next) =
-            self.client.list_rooms_page(filter.as_ref(), LIMIT_MAX as u32, "").await.during("list rooms")?;
+            self.bus.client().list_rooms_page(filter.as_ref(), LIMIT_MAX as u32, "").await.during("list rooms")?;
         let describe = |room: &unibus_proto::v1::Room| {
             let policy = room.policy.unwrap_or_default();
             json!({ "room": room.subject, "last": room.head, "encrypted": policy.encrypt, "stored": policy.persist })

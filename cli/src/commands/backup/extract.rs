@@ -5,13 +5,14 @@
 //! told.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use futures::FutureExt;
 use prost::Message as _;
 use serde_json::json;
-use unibus_client::e2e::{AckFuture, Opener, Seals};
-use unibus_client::{Client, Error, Item, Publisher, Received};
+use unibus_client::e2e::{AckFuture, Opened};
+use unibus_client::{Client, Error, Importer, Reader, Received, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, ProducerId};
 use unibus_proto::position::Sequence;
@@ -24,8 +25,9 @@ use super::{REPORT, is_stream};
 use crate::args::{BackupExtractArgs, Global};
 use crate::commands::origin::{Origin, place};
 use crate::exit::{Failure, Result};
+use crate::key_store;
 use crate::output::{Output, count, thousands};
-use crate::session::{During, Session, sealer, seals};
+use crate::session::{During, Session, bus};
 
 /// Headers of the messages in the new room.
 const RESTORED: Origin =
@@ -57,17 +59,28 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     }
 
     create(&client, new, RoomPolicy { encrypt: policy.encrypt, persist: true, ..RoomPolicy::default() }).await?;
-    let publisher = client.publisher(new).named(&format!("extract {} {}", saved.id, saved.row.floor)).go_on();
-    let publisher = publisher.open().await.during(format!("publish to {new}"))?;
-    let known = publisher.published_before();
+    let importer = open_importer(&client, new, &format!("extract {} {}", saved.id, saved.row.floor)).await?;
+    let known = importer.published_before();
     if known == 0
         && let Some(known) = done_before(&client, new, &saved).await?
     {
         return report(args, Counts { known, ..Counts::default() }, out);
     }
-    let mut copy = Copy::new(&client, &saved, new, publisher, known).await?;
+    let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
     let counts = copy.run(&saved, new, out).await.map_err(|failure| failure.during(format!("publish to {new}")))?;
     report(args, counts, out)
+}
+
+/// Opens the importer of the new room. A plaintext room works without a usable key store.
+async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
+    let bus = bus(client.clone())?;
+    let open = |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed();
+    let open_with = |keys: PathBuf| open(bus.clone().keys_in(keys));
+    let opened = match open(bus.clone()).await {
+        Err(error) => key_store::do_without(client, new, error, open_with).await,
+        opened => opened,
+    };
+    opened.during(format!("publish to {new}"))
 }
 
 fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
@@ -151,17 +164,17 @@ async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
         }
         there => there.during("get room")?,
     };
-    let mut opener = Opener::new(sealer(client.clone())?);
+    let reader = bus(client.clone())?.reader()?;
     let mut batch = Batch::default();
     for delivery in saved.entries() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
             batch.push(received(saved, sequence, time_ms, message)?);
         }
         if batch.is_full() {
-            open(&mut opener, batch.take()).await?;
+            open(&reader, batch.take()).await?;
         }
     }
-    open(&mut opener, batch.take()).await.map(drop)
+    open(&reader, batch.take()).await.map(drop)
 }
 
 /// Messages that are opened together.
@@ -187,21 +200,18 @@ impl Batch {
 }
 
 /// Opens messages of the saved room; those of a plaintext room stay as they are.
-async fn open(opener: &mut Opener, messages: Vec<Received>) -> Result<Vec<Received>> {
-    let items: Vec<Item> = messages.into_iter().map(Item::Message).collect();
-    opener.open_ahead(&items).await;
-    let mut opened = Vec::with_capacity(items.len());
-    for item in items {
-        match opener.open(item).await.during("open a sealed message")? {
-            (Item::Message(message), None) => opened.push(message),
-            (Item::Message(message), Some(refusal)) => {
+async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
+    let mut opened = Vec::with_capacity(messages.len());
+    for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
+        match refusal {
+            None => opened.push(message),
+            Some(refusal) => {
                 let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
                 return Err(Failure::of_code(ErrorCode::Corrupt, why).remedy(format!(
                     "run this command as a member who can decrypt all messages of the room; if that member's keys are \
                      missing on this device, first run `unibusctl key backup restore`. Alternatively, {WHOLE}"
                 )));
             }
-            _ => {}
         }
     }
     Ok(opened)
@@ -238,9 +248,9 @@ struct Counts {
 
 /// The new room while messages are published to it.
 struct Copy {
-    publisher: Publisher,
-    seals: Seals,
-    opener: Option<Opener>,
+    importer: Importer,
+    /// Decrypts the saved messages, if the saved room is encrypted.
+    reader: Option<Reader>,
     batch: Batch,
     /// Pending answers, with the old sequence of a part.
     answers: VecDeque<(Option<u64>, AckFuture)>,
@@ -255,14 +265,13 @@ struct Copy {
 }
 
 impl Copy {
-    async fn new(client: &Client, saved: &SavedRoom, new: &Subject, publisher: Publisher, before: u64) -> Result<Self> {
+    async fn new(client: &Client, saved: &SavedRoom, new: &Subject, importer: Importer, before: u64) -> Result<Self> {
         let (roster, head) =
             if before > 0 { places(client, new).await.during(format!("read {new}"))? } else { (vec![], 0) };
         let is_encrypted = saved.row.policy.is_some_and(|policy| policy.encrypt);
         Ok(Self {
-            seals: seals(client, new).await?,
-            opener: if is_encrypted { Some(Opener::new(sealer(client.clone())?)) } else { None },
-            publisher,
+            importer,
+            reader: if is_encrypted { Some(bus(client.clone())?.reader()?) } else { None },
             batch: Batch::default(),
             answers: VecDeque::new(),
             parts: MovedParts::default(),
@@ -293,8 +302,8 @@ impl Copy {
                 }
             } else if is_part {
                 self.flush(saved).await?;
-                let answer = self.publisher.enqueue_part(message.body).await?;
-                self.answers.push_back((Some(sequence), answer.boxed()));
+                let answer = self.importer.enqueue_part(message.body).await?;
+                self.answers.push_back((Some(sequence), answer));
             } else {
                 self.batch.push(received(saved, sequence, time_ms, message)?);
                 if self.batch.is_full() {
@@ -314,8 +323,8 @@ impl Copy {
     /// Publishes the messages of the batch.
     async fn flush(&mut self, saved: &SavedRoom) -> Result<()> {
         let mut messages = self.batch.take();
-        if let Some(opener) = &mut self.opener {
-            messages = open(opener, messages).await?;
+        if let Some(reader) = &self.reader {
+            messages = open(reader, messages).await?;
         }
         let mut restored = Vec::with_capacity(messages.len());
         for mut message in messages {
@@ -331,7 +340,7 @@ impl Copy {
         }
         self.counts.stored += restored.len() as u64;
         if !restored.is_empty() {
-            let answers = self.seals.enqueue(&self.publisher, restored).await?;
+            let answers = self.importer.enqueue(restored).await?;
             self.answers.extend(answers.into_iter().map(|answer| (None, answer)));
         }
         self.settle(ANSWERS_MAX).await

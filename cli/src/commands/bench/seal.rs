@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use rustix::time::{ClockId, clock_gettime};
-use unibus_client::e2e::{Opener, Seals};
-use unibus_client::{Client, Item, Message, Publisher, Start, SubscribeOptions};
+use unibus_client::{Client, Message, RoomPublisher};
 use unibus_proto::files::Identity;
 use unibus_proto::limits::DEVICES_MAX;
-use unibus_proto::position::Sequence;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     DeviceKind, DeviceList, OneTimeKey, PublishKeysRequest, RoomPolicy, RoomRetention, RoomRole, Signed, UserRole,
 };
@@ -22,7 +20,7 @@ use crate::commands::identity::fill;
 use crate::commands::own_rooms::bench_policy;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, thousands};
-use crate::session::{During, sealer, seals};
+use crate::session::{During, bus, publisher};
 use crate::time::{human, now_ms};
 
 /// Messages that are sealed at a time.
@@ -71,15 +69,14 @@ pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<(
         client.add_member(&subject, &member.handle, RoomRole::Member).await.during("bench, add a member")?;
         left -= devices;
     }
-    let publisher = client.publisher(&subject).open().await.during("bench")?;
-    let seals = seals(&client, &subject).await?;
-    let ((), first) = time(say(&publisher, &seals, 1, 16)).await?;
-    let alone = one_at_a_time(&publisher, &seals, args.size as usize).await?;
+    let publisher = publisher(&client, &subject, |publisher| publisher).await?;
+    let ((), first) = time(say(&publisher, 1, 16)).await?;
+    let alone = one_at_a_time(&publisher, args.size as usize).await?;
     let retention = Some(RoomRetention { max_age_ms: 7 * 24 * 3_600_000, ..RoomRetention::default() });
     let changed = client.update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await;
     let from = changed.during("bench, change the room's policy")?.sequence + 1;
-    let ((), again) = time(say(&publisher, &seals, 1, 16)).await?;
-    let ((), sealed) = time(say(&publisher, &seals, args.messages, args.size as usize)).await?;
+    let ((), again) = time(say(&publisher, 1, 16)).await?;
+    let ((), sealed) = time(say(&publisher, args.messages, args.size as usize)).await?;
     let ((), opened) = time(read(&client, &subject, from, args.messages + 1)).await?;
     let note = format!(
         "note: latency was measured on {ALONE} messages, each encrypted and acknowledged before the next was sent"
@@ -166,12 +163,12 @@ async fn offer_key(device: Client) -> Result<()> {
     device.publish_keys(request).await.during("bench, publish a one-time key").map(drop)
 }
 
-async fn say(publisher: &Publisher, seals: &Seals, messages: u64, size: usize) -> Result<()> {
+async fn say(publisher: &RoomPublisher, messages: u64, size: usize) -> Result<()> {
     let body = Bytes::from(vec![b'x'; size]);
     let mut left = messages as usize;
     while left > 0 {
         let some = left.min(TOGETHER);
-        let answers = seals.enqueue(publisher, vec![Message::new(body.clone()); some]).await.during("bench, seal")?;
+        let answers = publisher.enqueue(vec![Message::new(body.clone()); some]).await.during("bench, seal")?;
         for answer in answers {
             answer.await.during("bench, publish")?;
         }
@@ -180,38 +177,21 @@ async fn say(publisher: &Publisher, seals: &Seals, messages: u64, size: usize) -
     Ok(())
 }
 
-async fn one_at_a_time(publisher: &Publisher, seals: &Seals, size: usize) -> Result<Measured> {
+async fn one_at_a_time(publisher: &RoomPublisher, size: usize) -> Result<Measured> {
     let (mut measured, began) = (Measured::new()?, Instant::now());
     for _ in 0..ALONE {
         let sent = Instant::now();
-        say(publisher, seals, 1, size).await?;
+        say(publisher, 1, size).await?;
         measured.record(sent, Instant::now(), began);
     }
     Ok(measured)
 }
 
 async fn read(client: &Client, subject: &Subject, from: u64, messages: u64) -> Result<()> {
-    let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
-    let mut opener = Opener::new(sealer(client.clone())?);
-    let start = Start::Sequence(Sequence(from));
-    let mut found = client.subscribe(&filter, start, SubscribeOptions::default()).await.during("bench, read")?;
-    let (mut left, mut items) = (messages, Vec::new());
-    while left > 0 {
-        let item = found.next().await.ok_or_else(|| Failure::local("bench, read: the subscription ended"))?;
-        items.push(item.during("bench, read")?);
-        while items.len() < TOGETHER
-            && let Some(Some(item)) = futures::FutureExt::now_or_never(found.next())
-        {
-            items.push(item.during("bench, read")?);
-        }
-        opener.open_ahead(&items).await;
-        for item in items.drain(..) {
-            let (item, refusal) = opener.open(item).await.during("bench, open")?;
-            if let Some(refusal) = refusal {
-                return Err(Failure::local(format!("bench, open: {refusal} [{}]", refusal.as_str())));
-            }
-            left = left.saturating_sub(u64::from(matches!(item, Item::Message(_))));
-        }
+    let mut found = bus(client.clone())?.subscribe(subject.as_str()).from_sequence(from).await.during("bench, read")?;
+    for _ in 0..messages {
+        let message = found.next().await.ok_or_else(|| Failure::local("bench, read: the subscription ended"))?;
+        message.during("bench, read")?;
     }
-    opener.finish().await.during("bench, read")
+    found.finish().await.during("bench, read")
 }

@@ -43,8 +43,8 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::RemoveRoom { subject } => client.remove_room(&of::<Subject>(subject)?).await,
         Change::AddMember { subject, user, role } => {
             let (subject, user) = (of(subject)?, of(user)?);
-            member::add(client, &subject, &user, (*role).into()).await?;
-            return member::give_history(client, &subject, &user).await.map(drop);
+            let added = member::add(client, &subject, &user, (*role).into()).await?;
+            return added.history.map(drop).during(member::sharing(&subject, &user));
         }
         Change::SetMember { subject, user, role } => {
             let subject: Subject = of(subject)?;

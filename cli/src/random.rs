@@ -1,0 +1,15 @@
+//! Randomness from the operating system.
+
+use ring::rand::{SecureRandom, SystemRandom};
+
+/// Fills `bytes` with randomness for keys.
+pub fn fill(bytes: &mut [u8]) {
+    SystemRandom::new().fill(bytes).expect("the operating system has randomness");
+}
+
+/// A unique word: 16 hexadecimal digits.
+pub fn random_word() -> String {
+    let mut bytes = [0; 8];
+    fill(&mut bytes);
+    hex::encode(bytes)
+}
