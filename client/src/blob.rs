@@ -169,7 +169,9 @@ impl Received {
     /// The blob that the message names.
     pub fn blob(&self) -> Option<Blob> {
         let is_named = |header: &Header| (&*header.name, &*header.value) == TYPE;
-        self.headers.iter().any(is_named).then(|| Blob::decode(self.body.clone()).ok())?
+        // A message that cannot be decrypted is shown without its body, which would decode as a file without parts.
+        let has_body = !self.body.is_empty();
+        (has_body && self.headers.iter().any(is_named)).then(|| Blob::decode(self.body.clone()).ok())?
     }
 }
 

@@ -8,6 +8,7 @@ mod request;
 mod rooms;
 mod serve;
 mod subscribe;
+pub(crate) mod worker;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

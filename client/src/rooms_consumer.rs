@@ -219,7 +219,7 @@ impl<P: Platform> RoomsConsumer<P> {
 }
 
 /// Returns whether a room, or its consumer, does not exist any more for the caller.
-fn is_gone(error: &Error) -> bool {
+pub(crate) fn is_gone(error: &Error) -> bool {
     use ErrorCode::{ConsumerNotFound, Forbidden, RoomClosed, RoomNotFound};
     matches!(error.code, RoomNotFound | RoomClosed | Forbidden | ConsumerNotFound)
 }

@@ -6,3 +6,4 @@ mod lines;
 mod rooms;
 mod slow_line;
 mod subscribe;
+mod worker;

@@ -29,6 +29,11 @@ pub(super) const ACK_WAIT_MS_MIN: u64 = 1_000;
 const RENEWALS_PER_ACK_WAIT: u64 = 3;
 
 impl<P: Platform> Consumer<P> {
+    /// Interval at which held messages are renewed, by the ack wait that the last answer stated.
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT)
+    }
+
     /// Fetches until a node answers. A slow answer asks to be confirmed too, which restarts its ack wait.
     pub(super) async fn fetch_once(&self, request: v1::FetchRequest) -> Result<v1::FetchResponse, Error> {
         let renewal = v1::AckRequest {
@@ -37,7 +42,7 @@ impl<P: Platform> Consumer<P> {
             fetch_id: request.fetch_id,
             ..v1::AckRequest::default()
         };
-        let interval = Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT);
+        let interval = self.renewal_interval();
         let was_slow = Arc::new(AtomicBool::new(false));
         let wait_ends =
             (request.wait_ms > 0).then(|| self.core.platform.now() + Duration::from_millis(request.wait_ms));

@@ -1,0 +1,184 @@
+//! The worker of the SDK against a real node.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Barrier, SetOnce};
+use tokio::time::{sleep, timeout};
+use unibus_client::proto::files::{Identity, Profile};
+use unibus_client::proto::subject::Subject;
+use unibus_client::proto::v1::Consumer;
+use unibus_client::{Job, JobError, Unibus, WorkerEnd, WorkerEvent};
+
+use crate::node::{Node, PATIENCE};
+
+/// Signs in with the profile and the keys that `unibusctl` uses.
+async fn connect(node: &Node) -> Unibus {
+    let profile = Profile::load(&node.path().join("config/unibus/profiles/dev.json")).unwrap();
+    let identity = Identity::load(&profile.identity).unwrap();
+    let bus = Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap();
+    bus.keys_in(node.path().join("share/unibus/keys"))
+}
+
+/// Starts a node with these jobs in the encrypted room `ops.jobs`, and with the consumer `w`.
+fn node_with_jobs(jobs: &[&str], settings: &str) -> Node {
+    let node = Node::start();
+    node.ok("room create ops.jobs");
+    node.ok(&format!("consumer put ops.jobs w --from earliest {settings}"));
+    for job in jobs {
+        node.ok(&format!("pub ops.jobs {job}"));
+    }
+    node
+}
+
+fn block_on(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async { timeout(PATIENCE, Box::pin(test)).await.expect("the test ends in time") });
+}
+
+async fn state(bus: &Unibus) -> Consumer {
+    bus.client().consumers("ops.jobs".parse::<Subject>().unwrap()).await.unwrap().remove(0)
+}
+
+fn text(job: &Job) -> String {
+    String::from_utf8(job.message.body.to_vec()).unwrap()
+}
+
+#[test]
+fn handlers_run_in_parallel_and_keep_their_jobs_beyond_the_ack_wait() {
+    let node = node_with_jobs(&["a", "b", "c"], "--ack-wait 2s");
+    block_on(async {
+        let bus = connect(&node).await;
+        let all_three = Arc::new(Barrier::new(3));
+        let handled = Arc::new(Mutex::new(Vec::new()));
+        let finished = Arc::new(SetOnce::new());
+        let shutdown = finished.clone();
+
+        // The fourth handler is free, and would get a job whose lease has expired.
+        let worker = bus.worker("ops.jobs", "w").parallel(4).shutdown_on(async move { *shutdown.wait().await });
+        let end = worker.run(|job| {
+            handled.lock().push((text(&job), job.deliveries));
+            let all_three = all_three.clone();
+            let finished = finished.clone();
+            async move {
+                all_three.wait().await;
+                sleep(Duration::from_secs(5)).await;
+                finished.set(()).ok();
+                Ok(())
+            }
+        });
+
+        assert_eq!(end.await.unwrap(), WorkerEnd::Shutdown);
+        assert_eq!(*handled.lock(), [("a".into(), 1), ("b".into(), 1), ("c".into(), 1)]);
+        assert_eq!(state(&bus).await.unacked, 0);
+    });
+}
+
+#[test]
+fn failed_and_hung_handlers_make_dead_letters_whose_reasons_quote_no_message() {
+    let node = node_with_jobs(&["secret", "hang", "panic", "fine"], "--deliveries-max 1");
+    block_on(async {
+        let bus = connect(&node).await;
+        let worker = bus.worker("ops.>", "w").job_timeout(Duration::from_secs(1)).until_empty();
+        let end = worker.run(|job| async move {
+            match &*text(&job) {
+                "fine" => Ok(()),
+                "hang" => pending().await,
+                "panic" => panic!("this panic is part of the test"),
+                body => Err(std::io::Error::other(body).into()),
+            }
+        });
+        assert_eq!(end.await.unwrap(), WorkerEnd::Empty);
+
+        let mut letters = bus.dead_letters("ops.jobs", "w").unwrap();
+        let dead = letters.list().await.unwrap();
+        let reasons: Vec<_> = dead.iter().map(|dead| &*dead.reason).collect();
+        let io_error = std::any::type_name::<std::io::Error>();
+        assert_eq!(reasons, [io_error, "the handler timed out", "the handler panicked"]);
+        assert_eq!(letters.read(dead[0].sequence).await.unwrap().unwrap().message.body, "secret");
+    });
+}
+
+#[test]
+fn jobs_of_one_key_stay_in_order_across_a_retry() {
+    let jobs = ["a1 -H host:a", "a2 -H host:a", "b1 -H host:b", "a3 -H host:a"];
+    let node = node_with_jobs(&jobs, "--key host --retry 100ms");
+    block_on(async {
+        let bus = connect(&node).await;
+        let mut begun = Vec::new();
+        let end = bus.worker("ops.jobs", "w").parallel(4).count(5).run(|job| {
+            begun.push(text(&job));
+            let fails = text(&job) == "a1" && job.deliveries == 1;
+            async move { if fails { Err(JobError::retry("not yet")) } else { Ok(()) } }
+        });
+
+        assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
+        begun.retain(|job| job.starts_with('a'));
+        assert_eq!(begun, ["a1", "a1", "a2", "a3"]);
+    });
+}
+
+#[test]
+fn shutdown_finishes_the_running_job_and_returns_the_others_uncounted() {
+    let node = node_with_jobs(&["a", "b", "c"], "--ack-wait 1h");
+    block_on(async {
+        let bus = connect(&node).await;
+        let begun = Arc::new(SetOnce::new());
+        let shutdown = begun.clone();
+        let worker = bus.worker("ops.jobs", "w").prefetch(8).shutdown_on(async move { *shutdown.wait().await });
+        let end = worker.run(|_| {
+            begun.set(()).expect("only one job begins");
+            async {
+                sleep(Duration::from_millis(300)).await;
+                Ok(())
+            }
+        });
+        assert_eq!(end.await.unwrap(), WorkerEnd::Shutdown);
+
+        let jobs = bus.worker("ops.jobs", "w").jobs().unwrap();
+        for expected in ["b", "c"] {
+            let job = jobs.next().await.unwrap();
+            assert_eq!((&*text(&job), job.deliveries), (expected, 1));
+            job.ack().await.unwrap();
+        }
+        assert_eq!(state(&bus).await.unacked, 0);
+    });
+}
+
+#[test]
+fn a_job_without_its_key_is_neither_handled_nor_dead() {
+    let node = node_with_jobs(&["secret"], "--deliveries-max 1");
+    block_on(async {
+        let bus = connect(&node).await.keys_in(node.path().join("empty"));
+        let events = Arc::new(Mutex::new(Vec::new()));
+        let observed = events.clone();
+        let worker = bus.worker("ops.jobs", "w").until_empty().on_event(move |event| observed.lock().push(event));
+
+        assert_eq!(worker.run(|_| async { Ok(()) }).await.unwrap(), WorkerEnd::Empty);
+
+        let events = events.lock().clone();
+        assert!(
+            matches!(&events[..], [WorkerEvent::Deferred { message, .. }] if message.body.is_empty()),
+            "{events:?}"
+        );
+        let state = state(&bus).await;
+        assert_eq!((state.waiting, state.dead), (1, 0));
+    });
+}
+
+#[test]
+fn a_cancelled_fetch_costs_no_delivery() {
+    let node = node_with_jobs(&[], "--ack-wait 1h");
+    block_on(async {
+        let jobs = connect(&node).await.worker("ops.jobs", "w").jobs().unwrap();
+        assert!(timeout(Duration::from_secs(1), jobs.next()).await.is_err());
+        node.ok("pub ops.jobs late");
+
+        let job = jobs.next().await.unwrap();
+        assert_eq!((&*text(&job), job.deliveries), ("late", 1));
+        job.dead_letter("not wanted").await.unwrap();
+        assert!(node.ok("consumer dead list ops.jobs w").contains("not wanted"));
+    });
+}

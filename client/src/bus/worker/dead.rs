@@ -1,0 +1,128 @@
+//! Dead letters: jobs that a consumer has given up on. Their messages stay in the room.
+
+use std::time::Duration;
+
+use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::DeadMessage;
+
+use super::consumer_name;
+use super::source::open_message;
+use crate::bus::subject;
+use crate::e2e::{Opener, Refusal};
+use crate::{Client, Consumer, Error, Item, Received, Start, SubscribeOptions, Unibus};
+
+/// The dead letters of one consumer.
+pub struct DeadLetters {
+    client: Client,
+    subject: Subject,
+    name: ConsumerName,
+    opener: Opener,
+}
+
+/// The message of a dead letter.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The message, decrypted if its room is encrypted. The body is empty if there is a `refusal`.
+    pub message: Received,
+    /// The reason why this device cannot decrypt the message.
+    pub refusal: Option<Refusal>,
+}
+
+impl Unibus {
+    /// Returns the dead letters of the consumer `name` in a room. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// println!("{} dead letters", bus.dead_letters("ops.jobs", "w")?.list().await?.len());
+    /// # Ok(()) }
+    /// ```
+    pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters, Error> {
+        Ok(DeadLetters {
+            client: self.client.clone(),
+            subject: subject(room)?,
+            name: consumer_name(name)?,
+            opener: Opener::new(self.sealer()?),
+        })
+    }
+}
+
+impl DeadLetters {
+    fn consumer(&self) -> Consumer {
+        self.client.consumer(&self.subject, self.name.clone())
+    }
+
+    /// Lists the dead letters by sequence, with the reasons for which they failed.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(letters: unibus_client::DeadLetters) -> Result<(), unibus_client::Error> {
+    /// for dead in letters.list().await? {
+    ///     println!("{}: {}", dead.sequence, dead.reason);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn list(&self) -> Result<Vec<DeadMessage>, Error> {
+        self.client.dead_messages(&self.subject, &self.name).await
+    }
+
+    /// Reads and decrypts the message with a sequence from [`list`](Self::list). Returns `None` if the message has
+    /// expired. Such a dead letter can only be discarded.
+    ///
+    /// Not cancel safe: after dropping the future, drop this value too.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut letters: unibus_client::DeadLetters) -> Result<(), unibus_client::Error> {
+    /// if let Some(letter) = letters.read(42).await? {
+    ///     println!("{:?}", letter.message.body);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn read(&mut self, sequence: u64) -> Result<Option<DeadLetter>, Error> {
+        let filter: SubjectFilter = self.subject.as_str().parse().expect("a subject is a filter that selects itself");
+        let patience = Some(self.client.core.config.patience);
+        let options = SubscribeOptions { until_end: true, patience, ..SubscribeOptions::default() };
+        let mut items = self.client.subscribe(&filter, Start::Sequence(Sequence(sequence)), options).await?;
+        let message = match items.next().await.transpose()? {
+            Some(Item::Message(message)) if message.sequence.0 == sequence => message,
+            _ => return Ok(None),
+        };
+
+        let (message, refusal) = open_message(&mut self.opener, message).await?;
+        self.opener.finish().await?;
+        Ok(Some(DeadLetter { message, refusal }))
+    }
+
+    /// Delivers dead letters again, each with its full number of deliveries. Pass only sequences from
+    /// [`list`](Self::list): a job that is not dead would count as failed.
+    ///
+    /// Cancel safe: each letter is either delivered again or still dead.
+    ///
+    /// ```no_run
+    /// # async fn tour(letters: unibus_client::DeadLetters) -> Result<(), unibus_client::Error> {
+    /// letters.retry(&[42]).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn retry(&self, sequences: &[u64]) -> Result<(), Error> {
+        let sequences: Vec<_> = sequences.iter().copied().map(Sequence).collect();
+        self.consumer().nak(sequences, Duration::ZERO).await
+    }
+
+    /// Gives up on dead letters by acknowledging them. Pass only sequences from [`list`](Self::list): a job that is
+    /// not dead would be acknowledged too.
+    ///
+    /// Cancel safe: each letter is either discarded or still dead.
+    ///
+    /// ```no_run
+    /// # async fn tour(letters: unibus_client::DeadLetters) -> Result<(), unibus_client::Error> {
+    /// letters.discard(&[42]).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn discard(&self, sequences: &[u64]) -> Result<(), Error> {
+        let sequences: Vec<_> = sequences.iter().copied().map(Sequence).collect();
+        self.consumer().ack(sequences).await
+    }
+}

@@ -1,0 +1,158 @@
+//! The values that a worker and its program exchange.
+
+use std::any::type_name;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+
+use crate::e2e::Refusal;
+use crate::{BoxError, Received};
+
+/// A message that a consumer has delivered to this worker.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Job {
+    /// The message, decrypted if its room is encrypted.
+    pub message: Received,
+    /// Number of deliveries, including this one.
+    pub deliveries: u32,
+}
+
+/// The failure of a handler.
+///
+/// Nodes store the reason for a failure and can read it, also in an encrypted room. The `?` operator therefore reports
+/// only the name of the error's type, because the error's text may quote the message. The text stays in this process,
+/// in [`FailedJob::detail`].
+#[derive(Debug)]
+pub struct JobError {
+    pub(super) action: Action,
+    pub(super) reason: String,
+    pub(super) detail: Option<String>,
+}
+
+/// What a worker does with a job whose handler has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Retry,
+    DeadLetter,
+    Shutdown,
+}
+
+impl JobError {
+    /// Retries the job, unless this was its last delivery. Nodes can read `reason`.
+    ///
+    /// ```no_run
+    /// let error = unibus_client::JobError::retry("the database is down");
+    /// ```
+    pub fn retry(reason: impl Into<String>) -> Self {
+        Self { action: Action::Retry, reason: reason.into(), detail: None }
+    }
+
+    /// Makes the job a dead letter at once. Nodes can read `reason`.
+    ///
+    /// ```no_run
+    /// let error = unibus_client::JobError::dead_letter("the body is not JSON");
+    /// ```
+    pub fn dead_letter(reason: impl Into<String>) -> Self {
+        Self { action: Action::DeadLetter, reason: reason.into(), detail: None }
+    }
+
+    /// Shuts the worker down, for a fault of the worker and not of the job. Other workers get the job at once, and
+    /// this delivery does not count.
+    ///
+    /// ```no_run
+    /// let error = unibus_client::JobError::shutdown();
+    /// ```
+    pub fn shutdown() -> Self {
+        Self { action: Action::Shutdown, reason: "the worker shuts down".into(), detail: None }
+    }
+}
+
+impl<E: Into<BoxError>> From<E> for JobError {
+    fn from(error: E) -> Self {
+        Self { detail: Some(error.into().to_string()), ..Self::retry(type_name::<E>()) }
+    }
+}
+
+impl fmt::Display for JobError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.detail.as_ref().unwrap_or(&self.reason))
+    }
+}
+
+/// The result of a job, as it is reported to the consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum JobOutcome {
+    /// The job is done, and is not delivered again.
+    Done,
+    /// The job has failed, and is delivered again after the consumer's retry delay.
+    Retry,
+    /// The job has failed for good, and becomes a dead letter.
+    DeadLetter,
+    /// Nobody has worked on the job. It is delivered again at once, and this delivery does not count.
+    Release,
+    /// Nobody can work on the job yet. It is delivered again after the delay, and this delivery does not count.
+    Defer(Duration),
+}
+
+/// The outcome of one delivery.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum WorkerEvent {
+    /// A job is done and acknowledged.
+    #[non_exhaustive]
+    Acknowledged {
+        /// The room of the job.
+        room_id: RoomId,
+        /// The sequence of the job's message.
+        sequence: Sequence,
+    },
+    /// A job has failed.
+    Failed(FailedJob),
+    /// A message cannot be decrypted, and is delivered again later.
+    #[non_exhaustive]
+    Deferred {
+        /// The message, with an empty body.
+        message: Received,
+        /// The reason why it cannot be decrypted.
+        refusal: Refusal,
+    },
+}
+
+/// A delivery whose handler has failed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FailedJob {
+    /// The room of the job.
+    pub room_id: RoomId,
+    /// The subject of that room.
+    pub subject: Arc<str>,
+    /// The sequence of the job's message.
+    pub sequence: Sequence,
+    /// Number of deliveries, including this one.
+    pub deliveries: u32,
+    /// Maximum number of deliveries that the consumer allows.
+    pub deliveries_max: u32,
+    /// The reason that was reported to the nodes.
+    pub reason: String,
+    /// The text of the handler's error, which the nodes do not get.
+    pub detail: Option<String>,
+    /// The job has become a dead letter. A consumer that has the maximum number of dead letters retries it instead.
+    pub is_dead: bool,
+}
+
+/// The reason why a worker has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WorkerEnd {
+    /// It has had the number of deliveries that [`count`](super::Worker::count) sets.
+    Counted,
+    /// No job was ready, and [`until_empty`](super::Worker::until_empty) is set.
+    Empty,
+    /// The signal of [`shutdown_on`](super::Worker::shutdown_on) or a handler has shut it down.
+    Shutdown,
+}

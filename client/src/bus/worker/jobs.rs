@@ -1,0 +1,219 @@
+//! The pull form of a worker: the program fetches jobs and reports their results itself.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use unibus_proto::position::Sequence;
+
+use super::lease::{self, Lease};
+use super::source::{Delivery, FETCH_WAIT, Source};
+use super::{Job, JobError, JobOutcome};
+use crate::bus::invalid;
+use crate::{Error, ErrorCode, Platform, Received, in_same_trace};
+
+/// The jobs of a consumer, from [`Worker::jobs`](super::Worker::jobs). Clones share the keys, and may fetch at the
+/// same time.
+#[derive(Clone)]
+pub struct Jobs {
+    source: Arc<Source>,
+}
+
+/// A [`Job`] that stays with this program until it is settled or dropped, or until the
+/// [`job_timeout`](super::Worker::job_timeout) has passed. A dropped job is delivered again after the consumer's ack
+/// wait.
+#[must_use = "a job that is not settled is delivered again"]
+pub struct LeasedJob {
+    job: Job,
+    lease: Lease,
+}
+
+impl Jobs {
+    pub(super) fn new(source: Arc<Source>) -> Self {
+        Self { source }
+    }
+
+    /// Waits for the next job.
+    ///
+    /// Cancel safe, like [`fetch`](Self::fetch).
+    ///
+    /// ```no_run
+    /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
+    /// let job = jobs.next().await?;
+    /// println!("delivery {} of {:?}", job.deliveries, job.message.body);
+    /// job.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn next(&self) -> Result<LeasedJob, Error> {
+        loop {
+            if let Some(job) = self.fetch(1, FETCH_WAIT).await?.pop() {
+                return Ok(job);
+            }
+        }
+    }
+
+    /// Waits for jobs and returns up to `count_max` of them (at most 256), all of one room. The list is empty once
+    /// `wait` has passed, and also if none of the delivered messages can be decrypted.
+    ///
+    /// Cancel safe: jobs that arrive for a dropped call go back to the consumer, and their deliveries do not count.
+    ///
+    /// ```no_run
+    /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
+    /// for job in jobs.fetch(16, std::time::Duration::from_secs(5)).await? {
+    ///     job.ack().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob>, Error> {
+        // Decryption must run to its end, so a task does the work. It releases the jobs that the caller has not taken.
+        let fetched = Arc::new(Mutex::new(Vec::new()));
+        let (caller, mut result) = mpsc::channel(1);
+        let jobs = self.clone();
+        let untaken = fetched.clone();
+        self.source.platform().spawn(Box::pin(in_same_trace(async move {
+            let result = jobs.fetch_for(&caller, count_max, wait).await;
+            let result = result.map(|found| *untaken.lock() = found);
+            drop(caller.send(result).await);
+            caller.closed().await;
+            let untaken = std::mem::take(&mut *untaken.lock());
+            drop(jobs.settle(untaken, JobOutcome::Release).await);
+        })));
+
+        let ended = || Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result");
+        result.recv().await.ok_or_else(ended)??;
+        Ok(std::mem::take(&mut *fetched.lock()))
+    }
+
+    /// Fetches until messages are delivered, `wait` has passed, or the caller is gone.
+    async fn fetch_for(
+        &self,
+        caller: &mpsc::Sender<Result<(), Error>>,
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Vec<LeasedJob>, Error> {
+        let platform = self.source.platform();
+        let ends = platform.now().saturating_add(wait);
+        while !caller.is_closed() {
+            let left = ends.saturating_sub(platform.now());
+            let sealed = self.source.clone().fetch(count_max, left.min(FETCH_WAIT)).await?;
+            if !sealed.is_empty() {
+                let deliveries = self.source.clone().open(sealed).await?;
+                return Ok(deliveries.into_iter().filter_map(LeasedJob::of).collect());
+            }
+            if left <= FETCH_WAIT {
+                break;
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Reports the same outcome for many jobs of this worker, with one call for each room.
+    ///
+    /// Cancel safe: the outcome is either recorded, or the jobs are delivered again.
+    ///
+    /// ```no_run
+    /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
+    /// let batch = jobs.fetch(100, std::time::Duration::ZERO).await?;
+    /// jobs.settle(batch, unibus_client::JobOutcome::Done).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn settle(&self, jobs: Vec<LeasedJob>, outcome: JobOutcome) -> Result<(), Error> {
+        for leases in lease::by_room(jobs.into_iter().map(|job| job.lease).collect()) {
+            lease::settle(leases, outcome).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports the outcome of jobs that are known only by their sequences, such as [detached](LeasedJob::detach) ones.
+    /// The error is `INVALID` for a worker with a wildcard filter, because each room has its own sequences.
+    ///
+    /// Cancel safe: the outcome is either recorded, or the jobs are delivered again.
+    ///
+    /// ```no_run
+    /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
+    /// let job = jobs.next().await?.detach();
+    /// jobs.settle_sequences(vec![job.message.sequence], unibus_client::JobOutcome::Done).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn settle_sequences(&self, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
+        let Some(consumer) = self.source.only_consumer() else {
+            let step = format!("settle jobs of {} by sequence", self.source.filter);
+            return Err(invalid(&step, "each room has its own sequences; create a worker for one room"));
+        };
+        lease::report(consumer, sequences, outcome).await
+    }
+}
+
+impl LeasedJob {
+    fn of(delivery: Delivery) -> Option<Self> {
+        match delivery {
+            Delivery::Job(job, lease) => Some(Self { job, lease }),
+            Delivery::Deferred(Received { subject, sequence, .. }, refusal) => {
+                tracing::warn!(%subject, %sequence, %refusal, "a job cannot be decrypted and is deferred");
+                None
+            }
+        }
+    }
+
+    /// Acknowledges the job, so that it is not delivered again.
+    ///
+    /// Cancel safe: the job is either acknowledged or delivered again.
+    ///
+    /// ```no_run
+    /// # async fn tour(job: unibus_client::LeasedJob) -> Result<(), unibus_client::Error> {
+    /// job.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn ack(self) -> Result<(), Error> {
+        lease::settle(vec![self.lease], JobOutcome::Done).await
+    }
+
+    /// Reports a failure. The job is delivered again after the consumer's retry delay, or becomes a dead letter if
+    /// this was its last delivery. Nodes can read `reason`.
+    ///
+    /// Cancel safe: the failure is either recorded, or the lease expires, which has the same effect without a reason.
+    ///
+    /// ```no_run
+    /// # async fn tour(job: unibus_client::LeasedJob) -> Result<(), unibus_client::Error> {
+    /// job.retry_later("the database is down").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn retry_later(self, reason: &str) -> Result<(), Error> {
+        self.lease.fail(JobError::retry(reason)).await.map(drop)
+    }
+
+    /// Makes the job a dead letter. Nodes can read `reason`.
+    ///
+    /// Cancel safe: the job either becomes a dead letter or is delivered again.
+    ///
+    /// ```no_run
+    /// # async fn tour(job: unibus_client::LeasedJob) -> Result<(), unibus_client::Error> {
+    /// job.dead_letter("the body is not JSON").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn dead_letter(self, reason: &str) -> Result<(), Error> {
+        self.lease.fail(JobError::dead_letter(reason)).await.map(drop)
+    }
+
+    /// Stops extending the lease and returns the job, to pass it on to another program. Its outcome must reach
+    /// [`Jobs::settle_sequences`] within the consumer's ack wait.
+    ///
+    /// ```no_run
+    /// # fn tour(job: unibus_client::LeasedJob) {
+    /// let message = job.detach().message;
+    /// # }
+    /// ```
+    pub fn detach(self) -> Job {
+        self.job
+    }
+}
+
+impl Deref for LeasedJob {
+    type Target = Job;
+
+    fn deref(&self) -> &Job {
+        &self.job
+    }
+}

@@ -1,0 +1,155 @@
+//! Leases: a fetched message stays with its worker while a background task keeps extending the consumer's ack wait.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+
+use super::job::Action;
+use super::source::Source;
+use super::{FailedJob, JobError, JobOutcome};
+use crate::platform::timeout;
+use crate::{Consumer, Error, Fetched, Platform, TokioPlatform, in_same_trace};
+
+/// The messages of one fetch, whose leases are extended with one call.
+struct Batch {
+    source: Arc<Source>,
+    room_id: RoomId,
+    subject: Arc<str>,
+    /// It names the room by id, so that no result reaches a later room with the same subject.
+    consumer: Consumer,
+    renewal_interval: Duration,
+    /// The messages that are still held, each with the time until which its lease is extended.
+    deadlines: Mutex<BTreeMap<Sequence, Duration>>,
+    /// Locked while an extension is on its way.
+    renewing: tokio::sync::Mutex<()>,
+    /// Dropping it ends the background task.
+    _alive: oneshot::Sender<()>,
+}
+
+/// The hold of a worker on one message. Dropping it ends the extensions, and reports nothing.
+pub(super) struct Lease {
+    batch: Arc<Batch>,
+    pub(super) sequence: Sequence,
+    pub(super) deliveries: u32,
+}
+
+/// Begins to extend the leases of messages of one room, and returns them in the same order.
+pub(super) fn begin(source: &Arc<Source>, fetched: &[Fetched], renewal_interval: Duration) -> Vec<Lease> {
+    let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
+    let platform = source.platform();
+    let deadline = platform.now().saturating_add(source.job_timeout);
+    let (alive, dropped) = oneshot::channel();
+    let batch = Arc::new(Batch {
+        source: source.clone(),
+        room_id: first.room_id,
+        subject: first.subject.clone(),
+        consumer: source.client.consumer(first.room_id, source.name.clone()),
+        renewal_interval,
+        deadlines: Mutex::new(fetched.iter().map(|fetched| (fetched.message.sequence, deadline)).collect()),
+        renewing: tokio::sync::Mutex::default(),
+        _alive: alive,
+    });
+    platform.spawn(Box::pin(in_same_trace(renew(platform.clone(), Arc::downgrade(&batch), renewal_interval, dropped))));
+
+    let lease = |fetched: &Fetched| Lease {
+        batch: batch.clone(),
+        sequence: fetched.message.sequence,
+        deliveries: fetched.deliveries,
+    };
+    fetched.iter().map(lease).collect()
+}
+
+/// Extends the leases of a batch at each interval, until the batch is dropped.
+async fn renew(platform: TokioPlatform, batch: Weak<Batch>, interval: Duration, mut dropped: oneshot::Receiver<()>) {
+    while timeout(&platform, interval, &mut dropped).await.is_none() {
+        let Some(batch) = batch.upgrade() else { return };
+        let _renewing = batch.renewing.lock().await;
+        let now = platform.now();
+        let held: Vec<_> =
+            batch.deadlines.lock().iter().filter(|(_, deadline)| now < **deadline).map(|(held, _)| *held).collect();
+        // If this call is lost, the messages may be delivered again, but they are not lost.
+        drop(batch.consumer.in_progress(held).await);
+    }
+}
+
+impl Lease {
+    pub(super) fn room_id(&self) -> RoomId {
+        self.batch.room_id
+    }
+
+    pub(super) fn renewal_interval(&self) -> Duration {
+        self.batch.renewal_interval
+    }
+
+    /// Counts the job timeout from now on.
+    pub(super) fn restart(&self) {
+        let source = &self.batch.source;
+        self.batch.deadlines.lock().insert(self.sequence, source.platform().now().saturating_add(source.job_timeout));
+    }
+
+    /// Ends the extensions and waits for one that is on its way. An extension that arrived after the job's result
+    /// would replace the delay of the next delivery by the ack wait.
+    async fn end(self) -> Arc<Batch> {
+        let batch = self.batch.clone();
+        drop(self);
+        drop(batch.renewing.lock().await);
+        batch
+    }
+
+    /// Reports a failure with its reason. After its last delivery, the job becomes a dead letter.
+    pub(super) async fn fail(self, error: JobError) -> Result<FailedJob, Error> {
+        let JobError { action, reason, detail } = error;
+        let Self { sequence, deliveries, .. } = self;
+        let room_id = self.room_id();
+        let is_final = action == Action::DeadLetter;
+        let (deliveries_max, is_dead) = self.batch.source.judge(room_id, deliveries, is_final).await?;
+
+        let batch = self.end().await;
+        batch.source.retrying(|| batch.consumer.fail(sequence, &reason, is_dead)).await?;
+        let subject = batch.subject.clone();
+        Ok(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead })
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.batch.deadlines.lock().remove(&self.sequence);
+    }
+}
+
+/// Groups leases by their rooms, and orders each group by sequence.
+pub(super) fn by_room(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
+    leases.sort_by_key(|lease| lease.sequence);
+    let mut rooms = BTreeMap::<RoomId, Vec<Lease>>::new();
+    for lease in leases {
+        rooms.entry(lease.room_id()).or_default().push(lease);
+    }
+    rooms.into_values().collect()
+}
+
+/// Reports the same outcome for leases of one room and one worker.
+pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<(), Error> {
+    let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
+    let mut last = None;
+    for lease in leases {
+        last = Some(lease.end().await);
+    }
+    let Some(batch) = last else { return Ok(()) };
+    batch.source.retrying(|| report(&batch.consumer, sequences.clone(), outcome)).await
+}
+
+/// Reports the same outcome for messages of a consumer.
+pub(super) async fn report(consumer: &Consumer, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
+    match outcome {
+        JobOutcome::Done => consumer.ack(sequences).await,
+        JobOutcome::Retry => consumer.nak(sequences, Duration::ZERO).await,
+        JobOutcome::DeadLetter => consumer.term(sequences).await,
+        JobOutcome::Release => consumer.release(sequences).await,
+        JobOutcome::Defer(delay) => consumer.defer(sequences, delay).await,
+    }
+}

@@ -1,0 +1,229 @@
+//! Workers: programs that take jobs from a consumer. They get decrypted messages only, and a job stays with its worker
+//! while the worker is busy with it.
+//!
+//! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
+//! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` keeps and settles
+//! them. `dead.rs` reads dead letters.
+
+mod dead;
+mod job;
+mod jobs;
+mod lease;
+mod run;
+mod source;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending};
+use unibus_proto::id::{ConsumerName, RoomId};
+
+pub use self::dead::{DeadLetter, DeadLetters};
+pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent};
+pub use self::jobs::{Jobs, LeasedJob};
+use self::source::Source;
+use super::{Unibus, invalid};
+use crate::Error;
+
+/// Default time for which a worker keeps a job: far more than usual jobs take, and a hung one is retried the same day.
+const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
+    text.parse().map_err(|why| invalid(&format!("consumer {text:?}"), why))
+}
+
+impl Unibus {
+    /// Prepares a worker for the existing consumer `name` of a room, or of all rooms that a filter selects. Rooms that
+    /// match the filter later get the consumer too. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let worker = bus.worker("ops.jobs", "w").parallel(8);
+    /// worker.run(|job| async move { Ok(tokio::fs::write("last-job", &job.message.body).await?) }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn worker(&self, rooms: &str, name: &str) -> Worker {
+        Worker {
+            bus: self.clone(),
+            rooms: rooms.into(),
+            name: name.into(),
+            room_id: None,
+            job_timeout: JOB_TIMEOUT,
+            parallel: 1,
+            prefetch: 0,
+            count: u64::MAX,
+            until_empty: false,
+            waits_out_outages: true,
+            shutdown: pending().boxed(),
+            on_event: Box::new(drop),
+        }
+    }
+}
+
+/// The settings of a worker that has not begun yet. [`run`](Self::run) calls a handler for each job, and
+/// [`jobs`](Self::jobs) lets the program pull them.
+///
+/// A message that cannot be decrypted never becomes a job and is never acknowledged. The consumer delivers it again
+/// after 30 seconds, and the delivery does not count, so waiting for a key makes no dead letter.
+///
+/// If the consumer has a key header, jobs with the same key run one after another, however many run in parallel.
+#[must_use = "it begins with `run` or `jobs`"]
+pub struct Worker {
+    bus: Unibus,
+    rooms: String,
+    name: String,
+    room_id: Option<RoomId>,
+    job_timeout: Duration,
+    parallel: usize,
+    prefetch: usize,
+    count: u64,
+    until_empty: bool,
+    waits_out_outages: bool,
+    shutdown: BoxFuture<'static, ()>,
+    on_event: Box<dyn FnMut(WorkerEvent) + Send>,
+}
+
+impl Worker {
+    /// Sets the maximum number of handlers that run at a time. The default and the minimum is 1.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").parallel(8);
+    /// # }
+    /// ```
+    pub fn parallel(self, handlers: usize) -> Self {
+        Self { parallel: handlers.max(1), ..self }
+    }
+
+    /// Fetches up to this many jobs more than handlers are free, and acknowledges jobs in batches, which speeds up
+    /// short jobs. The default is 0. A worker that falls behind returns the waiting jobs and fetches fewer.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.log", "indexer").prefetch(100);
+    /// # }
+    /// ```
+    pub fn prefetch(self, jobs: usize) -> Self {
+        Self { prefetch: jobs, ..self }
+    }
+
+    /// Sets the time after which a job's lease is no longer extended. A handler that still runs then is cancelled,
+    /// and its job has failed. The default is one hour, and `Duration::MAX` sets no limit.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").job_timeout(std::time::Duration::from_secs(600));
+    /// # }
+    /// ```
+    pub fn job_timeout(self, limit: Duration) -> Self {
+        Self { job_timeout: limit, ..self }
+    }
+
+    /// Ends [`run`](Self::run) after this many deliveries, including failed and deferred ones.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").count(1);
+    /// # }
+    /// ```
+    pub fn count(self, deliveries: u64) -> Self {
+        Self { count: deliveries, ..self }
+    }
+
+    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_empty();
+    /// # }
+    /// ```
+    pub fn until_empty(self) -> Self {
+        Self { until_empty: true, ..self }
+    }
+
+    /// Ends [`run`](Self::run) with an error when the cluster does not answer within the client's timeout. By default
+    /// the worker waits until the cluster is back.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_empty().fail_on_outage();
+    /// # }
+    /// ```
+    pub fn fail_on_outage(self) -> Self {
+        Self { waits_out_outages: false, ..self }
+    }
+
+    /// Ends [`run`](Self::run) when `signal` completes. Running handlers finish and their results are reported. Jobs
+    /// that have not begun go back to the consumer, and their deliveries do not count.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").shutdown_on(async { drop(tokio::signal::ctrl_c().await) });
+    /// # }
+    /// ```
+    pub fn shutdown_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { shutdown: signal.boxed(), ..self }
+    }
+
+    /// Has [`run`](Self::run) call `observer` with the outcome of each delivery, once the cluster has recorded it. The
+    /// worker waits for the observer.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").on_event(|event| eprintln!("{event:?}"));
+    /// # }
+    /// ```
+    pub fn on_event(self, observer: impl FnMut(WorkerEvent) + Send + 'static) -> Self {
+        Self { on_event: Box::new(observer), ..self }
+    }
+
+    /// Takes jobs from this room only. Without it, a worker follows its subject to a room that replaces a removed one.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus, message: unibus_client::Received) {
+    /// let worker = bus.worker(&message.subject, "w").in_room(message.room_id);
+    /// # }
+    /// ```
+    pub fn in_room(self, room: RoomId) -> Self {
+        Self { room_id: Some(room), ..self }
+    }
+
+    /// Calls `handler` for each job. If it returns `Ok`, the job is acknowledged. If it fails, panics or exceeds the
+    /// [`job_timeout`](Self::job_timeout), the job is retried, or becomes a dead letter after its last delivery.
+    /// [`JobError`] describes what the nodes learn about a failure.
+    ///
+    /// An error of the cluster or of the key store is returned after the running handlers have finished. The error is
+    /// `CONSUMER_NOT_FOUND` if the consumer does not exist.
+    ///
+    /// Cancel safe in that no job is lost: the handlers are cancelled, and unacknowledged jobs are delivered again
+    /// after the consumer's ack wait. Those deliveries count, so prefer [`shutdown_on`](Self::shutdown_on).
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let handler = |job: unibus_client::Job| async move {
+    ///     println!("{}", std::str::from_utf8(&job.message.body)?);
+    ///     Ok(())
+    /// };
+    /// bus.worker("ops.>", "w").run(handler).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn run<F>(self, handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+    where
+        F: Future<Output = Result<(), JobError>> + Send + 'static,
+    {
+        run::run(self, handler).await
+    }
+
+    /// Returns the jobs for the program to pull and settle itself. Of the settings, only
+    /// [`job_timeout`](Self::job_timeout) and [`in_room`](Self::in_room) apply. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let jobs = bus.worker("ops.jobs", "w").jobs()?;
+    /// jobs.next().await?.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn jobs(self) -> Result<Jobs, Error> {
+        Ok(Jobs::new(Source::new(&self)?))
+    }
+}

@@ -1,0 +1,344 @@
+//! The loop that calls a handler for each job.
+//!
+//! A job goes from the queue to a handler, and from there to a call that settles it. The next fetch begins when the
+//! queue is empty and fewer jobs are unsettled than handlers may run. The order of keys needs nothing here: the
+//! consumer delivers the next job of a key only after the one before is settled, so no two are ever in one worker.
+
+use std::collections::VecDeque;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::task::unconstrained;
+use unibus_proto::limits::BATCH_MESSAGES_MAX;
+
+use super::job::Action;
+use super::lease::{self, Lease};
+use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
+use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
+use crate::platform::timeout;
+use crate::rooms_consumer::is_gone;
+use crate::{Error, Platform, in_same_trace};
+
+/// Longest time for which a finished job waits for others to share its acknowledgement: a few commits.
+const ACK_DELAY: Duration = Duration::from_millis(50);
+/// Longest time for which prefetched jobs wait for a handler, while other workers may be idle.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A worker that finishes a batch within this time prefetches twice as many jobs, and otherwise half as many.
+const FAST_BATCH: Duration = Duration::from_millis(200);
+
+/// The end of something that the loop has begun.
+enum Step {
+    Opened(Result<Vec<Delivery>, Error>),
+    Handled(Lease, Result<(), JobError>),
+    /// The number of jobs that a call was about, and its result.
+    Settled(usize, Result<Vec<WorkerEvent>, Error>),
+}
+
+struct Run {
+    settings: Worker,
+    source: Arc<Source>,
+    /// The fetch that waits for messages. Shutdown drops it, but lets all `steps` finish.
+    fetch: Option<BoxFuture<'static, Result<Sealed, Error>>>,
+    steps: FuturesUnordered<BoxFuture<'static, Step>>,
+    is_opening: bool,
+    /// Deliveries that wait for a free handler, and the time at which their jobs are released.
+    queue: VecDeque<Delivery>,
+    release_at: Option<Duration>,
+    /// Number of handlers that run.
+    running: usize,
+    /// Jobs that wait for their acknowledgement, and the time at which it is sent.
+    done: Vec<Lease>,
+    ack_at: Option<Duration>,
+    /// Number of jobs that are queued, running, done, or being settled.
+    unsettled: usize,
+    /// Number of deliveries that are left until the worker ends.
+    remaining: u64,
+    /// Number of jobs that the next fetch prefetches, and the time at which the last batch arrived.
+    prefetch: usize,
+    fetched_at: Option<Duration>,
+    /// The last fetch began while no job was unsettled. Only then does an empty answer mean that no job is ready,
+    /// because settling a job can make the next one of its key ready.
+    was_idle: bool,
+    /// With `until_empty`: the last fetch found nothing, and no job was settled since.
+    found_nothing: bool,
+    is_draining: bool,
+    /// The first error, which is returned after draining.
+    error: Option<Error>,
+}
+
+/// Runs a worker to its end.
+pub(super) async fn run<F>(settings: Worker, mut handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+where
+    F: Future<Output = Result<(), JobError>> + Send + 'static,
+{
+    let mut run = Run::new(settings)?;
+    loop {
+        // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
+        if !run.is_draining && unconstrained(&mut run.settings.shutdown).now_or_never().is_some() {
+            run.drain();
+        }
+        run.release_queue_if_due();
+        while let Some((job, lease)) = run.next_job() {
+            run.start(handler(job), lease);
+        }
+        run.acknowledge_if_due();
+        run.fetch_if_free();
+        if run.fetch.is_none() && run.steps.is_empty() {
+            return run.end();
+        }
+        run.wait().await;
+    }
+}
+
+impl Run {
+    fn new(settings: Worker) -> Result<Self, Error> {
+        let source = Source::new(&settings)?;
+        source.wait_out_outages(settings.waits_out_outages);
+        Ok(Self {
+            source,
+            fetch: None,
+            steps: FuturesUnordered::new(),
+            is_opening: false,
+            queue: VecDeque::new(),
+            release_at: None,
+            running: 0,
+            done: Vec::new(),
+            ack_at: None,
+            unsettled: 0,
+            remaining: settings.count,
+            prefetch: settings.prefetch,
+            fetched_at: None,
+            was_idle: false,
+            found_nothing: false,
+            is_draining: false,
+            error: None,
+            settings,
+        })
+    }
+
+    fn now(&self) -> Duration {
+        self.source.platform().now()
+    }
+
+    fn is_due(&self, time: Option<Duration>) -> bool {
+        time.is_some_and(|time| time <= self.now())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.found_nothing && self.was_idle
+    }
+
+    fn end(self) -> Result<WorkerEnd, Error> {
+        let end = match self.remaining {
+            0 => WorkerEnd::Counted,
+            _ if self.is_empty() => WorkerEnd::Empty,
+            _ => WorkerEnd::Shutdown,
+        };
+        self.error.map_or(Ok(end), Err)
+    }
+
+    /// Waits for the next thing that happens, and records it.
+    async fn wait(&mut self) {
+        let wake_at = self.release_at.into_iter().chain(self.ack_at).min();
+        let timer = wake_at.map(|time| self.source.platform().sleep(time.saturating_sub(self.now())));
+        tokio::select! {
+            biased;
+            Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => self.on_fetched(fetched),
+            Some(step) = self.steps.next() => match step {
+                Step::Opened(deliveries) => self.on_opened(deliveries),
+                Step::Handled(lease, result) => self.on_handled(lease, result),
+                Step::Settled(count, events) => self.on_settled(count, events),
+            },
+            () = &mut self.settings.shutdown, if !self.is_draining => self.drain(),
+            Some(()) = OptionFuture::from(timer) => {}
+        }
+    }
+
+    /// Begins the shutdown. From here on, a call fails if the cluster does not answer within the client's timeout.
+    fn drain(&mut self) {
+        self.is_draining = true;
+        self.source.wait_out_outages(false);
+        self.fetch = None;
+    }
+
+    fn fail(&mut self, error: Error) {
+        self.error.get_or_insert(error);
+        self.drain();
+    }
+
+    fn fetch_if_free(&mut self) {
+        let free = self.settings.parallel.saturating_sub(self.unsettled);
+        let is_busy = free == 0 || self.fetch.is_some() || self.is_opening || !self.queue.is_empty();
+        let is_over = self.is_draining || self.remaining == 0 || self.is_empty();
+        if is_busy || is_over || (self.found_nothing && self.unsettled > 0) {
+            return;
+        }
+
+        if let Some(fetched_at) = self.fetched_at.take() {
+            self.prefetch = match self.now() - fetched_at < FAST_BATCH {
+                true => self.settings.prefetch.min(self.prefetch.saturating_mul(2) | 1),
+                false => self.prefetch / 2,
+            };
+        }
+        let batch_size = free.saturating_add(self.prefetch).min(BATCH_MESSAGES_MAX);
+        let batch_size = self.remaining.min(batch_size as u64) as u32;
+        let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
+        self.was_idle = self.unsettled == 0;
+        self.found_nothing = false;
+        self.fetch = Some(self.source.clone().fetch(batch_size, wait).boxed());
+    }
+
+    fn on_fetched(&mut self, fetched: Result<Sealed, Error>) {
+        self.fetch = None;
+        match fetched {
+            Err(error) => self.fail(error),
+            Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
+            Ok(sealed) => {
+                self.fetched_at = Some(self.now());
+                self.is_opening = true;
+                self.steps.push(self.source.clone().open(sealed).map(Step::Opened).boxed());
+            }
+        }
+    }
+
+    fn on_opened(&mut self, deliveries: Result<Vec<Delivery>, Error>) {
+        self.is_opening = false;
+        let deliveries = match deliveries {
+            Ok(deliveries) => deliveries,
+            Err(error) => return self.fail(error),
+        };
+        self.remaining = self.remaining.saturating_sub(deliveries.len() as u64);
+        let now = self.now();
+        for delivery in deliveries {
+            if let Delivery::Job(_, lease) = &delivery {
+                self.unsettled += 1;
+                self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
+            }
+            self.queue.push_back(delivery);
+        }
+    }
+
+    /// Takes the next job from the queue if a handler is free. Deferred messages are reported in their turn, so that
+    /// the program sees all deliveries in order.
+    fn next_job(&mut self) -> Option<(Job, Lease)> {
+        while self.running < self.settings.parallel {
+            let delivery = self.queue.pop_front()?;
+            if self.queue.is_empty() {
+                self.release_at = None;
+            }
+            match delivery {
+                Delivery::Job(job, lease) => return Some((job, lease)),
+                Delivery::Deferred(message, refusal) => {
+                    (self.settings.on_event)(WorkerEvent::Deferred { message, refusal });
+                }
+            }
+        }
+        None
+    }
+
+    fn start(&mut self, work: impl Future<Output = Result<(), JobError>> + Send + 'static, lease: Lease) {
+        // The text of a panic may quote the message.
+        let work = AssertUnwindSafe(work).catch_unwind();
+        let work = work.map(|result| result.unwrap_or_else(|_| Err(JobError::retry("the handler panicked"))));
+        let platform = self.source.platform().clone();
+        // A single handler gains nothing from a task of its own, and short jobs would pay for each thread switch.
+        let work = if self.settings.parallel == 1 {
+            work.boxed()
+        } else {
+            let (task, result) = in_same_trace(work).remote_handle();
+            platform.spawn(task.boxed());
+            result.boxed()
+        };
+
+        lease.restart();
+        self.running += 1;
+        let limit = self.settings.job_timeout;
+        self.steps.push(Box::pin(async move {
+            let result = timeout(&platform, limit, work).await;
+            Step::Handled(lease, result.unwrap_or_else(|| Err(JobError::retry("the handler timed out"))))
+        }));
+    }
+
+    fn on_handled(&mut self, lease: Lease, result: Result<(), JobError>) {
+        self.running -= 1;
+        match result {
+            Ok(()) => {
+                self.done.push(lease);
+                self.ack_at = self.ack_at.or(Some(self.now() + ACK_DELAY));
+            }
+            Err(error) if error.action == Action::Shutdown => {
+                // One call releases this job and the queued ones, so that no other worker gets those first.
+                let mut leases = self.take_queued_jobs();
+                leases.push(lease);
+                self.release(leases);
+                self.drain();
+            }
+            Err(error) => self.steps.push(Box::pin(async move {
+                let failed = lease.fail(error).await;
+                Step::Settled(1, failed.map(|failed| vec![WorkerEvent::Failed(failed)]))
+            })),
+        }
+    }
+
+    fn acknowledge_if_due(&mut self) {
+        let expects_more = self.settings.prefetch > 0 && self.running > 0;
+        if expects_more && !self.is_due(self.ack_at) {
+            return;
+        }
+        self.ack_at = None;
+        for leases in lease::by_room(std::mem::take(&mut self.done)) {
+            let event =
+                |lease: &Lease| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
+            let events = leases.iter().map(event).collect();
+            self.settle(leases, JobOutcome::Done, events);
+        }
+    }
+
+    fn release_queue_if_due(&mut self) {
+        if self.is_draining || self.is_due(self.release_at) {
+            let leases = self.take_queued_jobs();
+            self.release(leases);
+        }
+    }
+
+    fn take_queued_jobs(&mut self) -> Vec<Lease> {
+        self.release_at = None;
+        let mut leases = Vec::new();
+        for delivery in std::mem::take(&mut self.queue) {
+            match delivery {
+                Delivery::Job(_, lease) => leases.push(lease),
+                deferred => self.queue.push_back(deferred),
+            }
+        }
+        leases
+    }
+
+    fn release(&mut self, leases: Vec<Lease>) {
+        self.remaining = self.remaining.saturating_add(leases.len() as u64);
+        for leases in lease::by_room(leases) {
+            self.settle(leases, JobOutcome::Release, Vec::new());
+        }
+    }
+
+    /// Settles jobs of one room. The program gets `events` if that succeeds.
+    fn settle(&mut self, leases: Vec<Lease>, outcome: JobOutcome, events: Vec<WorkerEvent>) {
+        let count = leases.len();
+        let settled = lease::settle(leases, outcome);
+        self.steps.push(Box::pin(async move { Step::Settled(count, settled.await.map(|()| events)) }));
+    }
+
+    fn on_settled(&mut self, count: usize, events: Result<Vec<WorkerEvent>, Error>) {
+        self.unsettled -= count;
+        self.found_nothing = false;
+        match events {
+            Ok(events) => events.into_iter().for_each(&mut self.settings.on_event),
+            // The other rooms of a filter still have work.
+            Err(error) if is_gone(&error) && self.source.only_consumer().is_none() => {}
+            Err(error) => self.fail(error),
+        }
+    }
+}

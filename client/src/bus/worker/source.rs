@@ -1,0 +1,212 @@
+//! The source of a worker's jobs: it fetches messages, decrypts them, and defers those that it cannot decrypt.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, OnceCell};
+use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::DEAD_MAX;
+use unibus_proto::subject::SubjectFilter;
+
+use super::lease::{self, Lease};
+use super::{Job, JobOutcome, Worker, consumer_name};
+use crate::bus::invalid;
+use crate::e2e::{Opener, Refusal};
+use crate::{Client, Consumer, Error, Fetched, Item, Platform, Received, RoomKey, RoomsConsumer, TokioPlatform};
+
+/// Longest wait of one fetch, and so the time for which a fetch can outlive its caller.
+pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
+/// Pause before a call that the cluster could not answer is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before a message that cannot be decrypted is delivered again. Its key may have arrived by then.
+const MISSING_KEY_DELAY: Duration = Duration::from_secs(30);
+
+/// State that the fetches and leases of one worker share.
+pub(super) struct Source {
+    pub(super) client: Client,
+    pub(super) filter: SubjectFilter,
+    pub(super) name: ConsumerName,
+    pub(super) job_timeout: Duration,
+    consumers: Consumers,
+    opener: Mutex<Opener>,
+    /// Set once the device is ready to receive keys.
+    expects_keys: OnceCell<()>,
+    waits_out_outages: AtomicBool,
+    /// The last known delivery limit of the consumer in each room.
+    deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
+}
+
+enum Consumers {
+    OfRoom(Consumer),
+    OfFilter(Box<Mutex<RoomsConsumer>>),
+}
+
+/// The messages of one fetch, all of one room and not decrypted yet.
+pub(super) type Sealed = Vec<(Fetched, Lease)>;
+
+/// A fetched message after decryption.
+pub(super) enum Delivery {
+    /// It is a job of this worker.
+    Job(Job, Lease),
+    /// It cannot be decrypted and has gone back to the consumer. Its body is empty.
+    Deferred(Received, Refusal),
+}
+
+/// Returns a message as a program may see it: decrypted, or with an empty body and the reason.
+pub(super) async fn open_message(opener: &mut Opener, message: Received) -> Result<(Received, Option<Refusal>), Error> {
+    match opener.open(Item::Message(message)).await? {
+        (Item::Message(message), None) => Ok((message, None)),
+        (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
+        _ => unreachable!("a message opens as a message"),
+    }
+}
+
+impl Source {
+    pub(super) fn new(worker: &Worker) -> Result<Arc<Self>, Error> {
+        let client = worker.bus.client.clone();
+        let name = consumer_name(&worker.name)?;
+        let filter: SubjectFilter =
+            worker.rooms.parse().map_err(|why| invalid(&format!("filter {:?}", worker.rooms), why))?;
+        let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
+        let consumers = match room {
+            Some(room) => Consumers::OfRoom(client.consumer(room, name.clone())),
+            None => Consumers::OfFilter(Box::new(Mutex::new(client.consumer_of_rooms(&filter, name.clone())))),
+        };
+        Ok(Arc::new(Self {
+            client,
+            filter,
+            name,
+            job_timeout: worker.job_timeout,
+            consumers,
+            opener: Mutex::new(Opener::new(worker.bus.sealer()?)),
+            expects_keys: OnceCell::new(),
+            waits_out_outages: AtomicBool::new(false),
+            deliveries_max: parking_lot::Mutex::default(),
+        }))
+    }
+
+    pub(super) fn platform(&self) -> &TokioPlatform {
+        &self.client.core.platform
+    }
+
+    /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
+    pub(super) fn only_consumer(&self) -> Option<&Consumer> {
+        match &self.consumers {
+            Consumers::OfRoom(consumer) => Some(consumer),
+            Consumers::OfFilter(_) => None,
+        }
+    }
+
+    /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
+    pub(super) fn wait_out_outages(&self, waits: bool) {
+        self.waits_out_outages.store(waits, Ordering::Relaxed);
+    }
+
+    /// Pauses if the call that failed with `error` is to be repeated, and returns the error otherwise.
+    async fn pause_or_fail(&self, error: Error) -> Result<(), Error> {
+        if !error.is_transient() || !self.waits_out_outages.load(Ordering::Relaxed) {
+            return Err(error);
+        }
+        self.platform().sleep(RETRY_PAUSE).await;
+        Ok(())
+    }
+
+    /// Makes a call, and repeats it during an outage if the worker waits those out.
+    pub(super) async fn retrying<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        loop {
+            let error = match call().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            self.pause_or_fail(error).await?;
+        }
+    }
+
+    /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
+    /// because looking for a key can take longer than the consumer's ack wait.
+    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed, Error> {
+        let expect_keys = || async { self.opener.lock().await.expect(&self.filter).await };
+        self.expects_keys.get_or_try_init(expect_keys).await?;
+
+        let fetch = || async {
+            match &self.consumers {
+                Consumers::OfRoom(consumer) => Ok(Some((consumer.clone(), consumer.fetch(count_max, wait).await?))),
+                Consumers::OfFilter(rooms) => rooms.lock().await.fetch(count_max, wait).await,
+            }
+        };
+        let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
+        let leases = lease::begin(&self, &fetched, consumer.renewal_interval());
+        Ok(fetched.into_iter().zip(leases).collect())
+    }
+
+    /// Decrypts fetched messages and defers those that cannot be decrypted. After an error, all of them are released,
+    /// so that a broken key store uses up no deliveries.
+    ///
+    /// Not cancel safe, unless the source is dropped as well.
+    pub(super) async fn open(self: Arc<Self>, sealed: Sealed) -> Result<Vec<Delivery>, Error> {
+        let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
+        let opened = match self.decrypt(fetched).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                drop(lease::settle(leases, JobOutcome::Release).await);
+                return Err(error);
+            }
+        };
+
+        let mut deliveries = Vec::with_capacity(opened.len());
+        let mut unreadable = Vec::new();
+        for ((message, refusal), lease) in opened.into_iter().zip(leases) {
+            match refusal {
+                None => deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries }, lease)),
+                Some(refusal) => {
+                    deliveries.push(Delivery::Deferred(message, refusal));
+                    unreadable.push(lease);
+                }
+            }
+        }
+        lease::settle(unreadable, JobOutcome::Defer(MISSING_KEY_DELAY)).await?;
+        Ok(deliveries)
+    }
+
+    /// Decrypts messages and saves that they were seen. Saving before a program gets them means that no
+    /// acknowledgement can come first.
+    async fn decrypt(&self, fetched: Vec<Fetched>) -> Result<Vec<(Received, Option<Refusal>)>, Error> {
+        let items: Vec<_> = fetched.iter().map(|fetched| Item::Message(fetched.message.clone())).collect();
+        let mut opener = self.opener.lock().await;
+        opener.open_ahead(&items).await;
+
+        let mut opened = Vec::with_capacity(fetched.len());
+        for Fetched { message, .. } in fetched {
+            loop {
+                match open_message(&mut opener, message.clone()).await {
+                    Ok(message) => break opened.push(message),
+                    Err(error) => self.pause_or_fail(error).await?,
+                }
+            }
+        }
+        opener.finish().await?;
+        Ok(opened)
+    }
+
+    /// Returns the consumer's delivery limit, and whether a job that has failed becomes a dead letter. `is_final`
+    /// means that the handler wants no retry.
+    pub(super) async fn judge(&self, room: RoomId, deliveries: u32, is_final: bool) -> Result<(u32, bool), Error> {
+        let known = self.deliveries_max.lock().get(&room).copied();
+        if let Some(deliveries_max) = known.filter(|&known| deliveries < known && !is_final) {
+            return Ok((deliveries_max, false));
+        }
+
+        // The limit may have been raised, so no job is given up on an old value.
+        let consumers = self.retrying(|| self.client.consumers(room)).await?;
+        let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
+        let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
+        self.deliveries_max.lock().insert(room, deliveries_max);
+        Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < DEAD_MAX))
+    }
+}
