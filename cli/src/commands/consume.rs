@@ -1,17 +1,20 @@
-//! `consume`.
+//! `consume`: a worker that prints each job or runs a command for it.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::json;
-use unibus_client::e2e::{Opener, Refusal};
-use unibus_client::{Client, Consumer, Error, Fetched, Item, Received, RoomsConsumer};
+use tokio::sync::SetOnce;
+use unibus_client::e2e::Refusal;
+use unibus_client::{Client, FailedJob, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
-use unibus_proto::subject::Subject;
-use unibus_proto::v1;
+use unibus_proto::subject::{Subject, SubjectFilter};
 
 use super::blob::is_plain;
 use super::consumer::{find, stored_rooms};
@@ -21,224 +24,122 @@ use crate::args::{ConsumeArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, ordinal, with_schema};
 use crate::reader::{self, Reader};
-use crate::session::{During, sealer};
+use crate::session::keys_dir;
 use crate::stop::Stop;
 use crate::time::human;
 use crate::waits::Waits;
 
-/// Time limit of a call that waits for messages.
-const WAIT: Duration = Duration::from_secs(5);
-/// Messages that are printed at a time.
-const TOGETHER_MAX: u32 = 128;
-/// Time in which a reader must take a batch for the next one to be larger.
-const SOON: Duration = Duration::from_millis(200);
-/// Pause between calls that fail at once.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Messages that are fetched beyond the one that is printed next, which makes batches of 128.
+const PREFETCH: usize = 127;
 /// Time that the reader of a pipe has to take a message when the command is to end.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
-/// Pause before a message that cannot be opened is delivered again; its key may have arrived by then.
-const UNOPENED_PAUSE: Duration = Duration::from_secs(30);
+
+/// The result of one job.
+type Handled = std::result::Result<(), JobError>;
 
 /// Runs `consume`.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
     let (client, waits) = Waits::open(global, out)?;
-    let step = format!("consume {} of {}", args.name, args.rooms);
-    let (subject, rooms) = match args.rooms.as_subject() {
-        Some(subject) => (subject, None),
-        None => {
-            let rooms = client.consumer_of_rooms(&args.rooms, args.name.clone());
-            (stored_rooms(&client, &args.rooms).await?.swap_remove(0), Some(rooms))
-        }
-    };
-    let known = match &rooms {
-        None => find(&client, &subject, &args.name).await?,
-        // Read with the first message of each room.
-        Some(_) => v1::Consumer::default(),
-    };
-    let opener = Opener::new(sealer(client.clone())?);
-    opener.expect(&args.rooms).await.during(&step)?;
-    let consumer = client.consumer(&subject, args.name.clone());
-    let mut work = Work {
-        args,
-        out,
-        known,
-        rooms,
-        desk: Desk {
-            consumer,
-            subject,
-            waits,
-            stop: Stop::listen(),
-            is_patient: !args.until_empty,
-            opener,
-            tally: Tally::default(),
-        },
-        client,
-        reader: Reader::of_stdout(),
-        sink: Sink::new(args.raw, out)?,
-        together: if args.command.is_empty() { TOGETHER_MAX } else { 1 },
-    };
-    let end = Box::pin(work.until_end()).await;
-    if !matches!(end, Ok(End::Unread)) {
-        out.hint(work.desk.tally.summary());
+    match args.rooms.as_subject() {
+        Some(subject) => drop(find(&client, &subject, &args.name).await?),
+        None => drop(stored_rooms(&client, &args.rooms).await?),
     }
+    let bus = Unibus::from_client(client.clone()).keys_in(keys_dir()?);
+    let work = Arc::new(Work {
+        client,
+        name: args.name.clone(),
+        command: args.command.clone(),
+        out,
+        waits,
+        stop: Stop::listen(),
+        reader: Reader::of_stdout(),
+        sink: tokio::sync::Mutex::new(Sink::new(args.raw, out)?),
+        tally: Mutex::default(),
+        aborted: SetOnce::new(),
+    });
+
+    let end = worker(&bus, args, &work).run(|job| work.clone().handle(job)).await;
+
+    let end = match (work.aborted.get(), end) {
+        (Some(Abort::Failed(failure)), _) => Err(failure.clone()),
+        (_, Err(error)) => Err(Failure::from(error)),
+        (Some(Abort::Unread), Ok(WorkerEnd::Shutdown)) => {
+            return Err(std::io::Error::from(std::io::ErrorKind::BrokenPipe).into());
+        }
+        (_, Ok(end)) => Ok(end),
+    };
+    out.hint(work.tally.lock().summary());
     let end = end.map_err(|failure| match failure.code == ErrorCode::ConsumerNotFound.as_str() {
         true => failure.remedy(format!("unibusctl consumer put '{}' {} --from earliest", args.rooms, args.name)),
         false => failure,
     });
-    match end.map_err(|failure| failure.during(&step))? {
-        End::Counted => Ok(()),
-        End::Empty => work.check_left().await,
-        End::Stopped => Err(Failure::interrupted()),
-        End::Unread => Err(std::io::Error::from(std::io::ErrorKind::BrokenPipe).into()),
+    match end.map_err(|failure| failure.during(format!("consume {} of {}", args.name, args.rooms)))? {
+        WorkerEnd::Counted => Ok(()),
+        WorkerEnd::Empty => work.check_left(&args.rooms).await,
+        _ => Err(Failure::interrupted()),
     }
 }
 
-/// The reason why a run ends.
-enum End {
-    /// The requested number of messages is done.
-    Counted,
-    /// No message can be delivered now.
-    Empty,
-    /// The user interrupted it.
-    Stopped,
-    /// The reader of standard output is gone.
-    Unread,
+/// The worker that the arguments describe.
+fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<Work>) -> Worker {
+    let observer = work.clone();
+    let worker = bus
+        .worker(args.rooms.as_str(), args.name.as_str())
+        .prefetch(if args.command.is_empty() { PREFETCH } else { 0 })
+        .count(args.count.unwrap_or(u64::MAX))
+        // A command or a reader may take any time.
+        .job_timeout(Duration::MAX)
+        .shutdown_on(work.clone().shutdown())
+        .on_event(move |event| observer.report(event));
+    if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
 }
 
-/// The result of writing a message.
-enum Written {
-    /// It is in the file, or its reader has taken it.
-    Taken,
-    /// The reader is gone, or has not taken it before the end.
-    Left(End),
-    /// The file that it names cannot be read; nothing of it was written.
-    Failed(String),
+/// A reason of this program to end the worker.
+enum Abort {
+    /// The reader of standard output is gone.
+    Unread,
+    /// The output cannot be written, or the command cannot be started.
+    Failed(Failure),
 }
 
 /// A run of `consume`.
-struct Work<'a> {
-    args: &'a ConsumeArgs,
-    out: Output,
+struct Work {
     client: Client,
-    desk: Desk,
-    /// The last known state of the consumer.
-    known: v1::Consumer,
-    /// The source of messages where a filter selects the rooms.
-    rooms: Option<RoomsConsumer>,
-    reader: Option<Reader>,
-    sink: Sink,
-    /// Messages that are fetched at a time.
-    together: u32,
-}
-
-/// Opens messages, and reports their results to the consumer.
-struct Desk {
-    /// The consumer of the room whose messages are in hand.
-    consumer: Consumer,
-    subject: Subject,
-    opener: Opener,
-    tally: Tally,
+    name: ConsumerName,
+    /// The program and its arguments. Without one, messages are printed.
+    command: Vec<String>,
+    out: Output,
     waits: Waits,
     stop: Stop,
-    /// Waits for the cluster without a time limit.
-    is_patient: bool,
-}
-
-impl Desk {
-    /// Like [`retrying`](Self::retrying), and reports the end of a wait for the cluster.
-    async fn patiently<T>(
-        &self,
-        attempt: impl AsyncFn() -> std::result::Result<T, Error>,
-    ) -> std::result::Result<T, Error> {
-        self.retrying(attempt).await.inspect(|_| self.waits.over())
-    }
-
-    /// Repeats a call while the cluster cannot answer it.
-    async fn retrying<T>(
-        &self,
-        attempt: impl AsyncFn() -> std::result::Result<T, Error>,
-    ) -> std::result::Result<T, Error> {
-        loop {
-            match attempt().await {
-                Err(error) if error.is_transient() && self.is_patient && !self.stop.is_wanted() => {
-                    tokio::time::sleep(PAUSE).await;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    async fn open(&mut self, message: Received) -> Result<(Received, Option<Refusal>)> {
-        loop {
-            match self.opener.open(Item::Message(message.clone())).await {
-                Ok((Item::Message(message), refusal)) => return Ok((message, refusal)),
-                Ok(_) => return Ok((message, None)),
-                Err(error) if error.is_transient() && self.is_patient && !self.stop.is_wanted() => {
-                    tokio::time::sleep(PAUSE).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    /// Acknowledges messages and removes them from `done`.
-    async fn ack(&mut self, done: &mut Vec<Sequence>) -> Result<()> {
-        // The state of their keys is saved first: the messages are not delivered again.
-        self.opener.finish().await?;
-        if !done.is_empty() {
-            self.patiently(async || self.consumer.ack(done.iter().copied()).await).await?;
-            self.tally.ack(&self.subject, done);
-            done.clear();
-        }
-        Ok(())
-    }
-
-    /// Returns messages that were not worked on.
-    async fn release(&self, held: &[Sequence]) -> Result<()> {
-        match held {
-            [] => Ok(()),
-            _ => Ok(self.patiently(async || self.consumer.release(held.iter().copied()).await).await?),
-        }
-    }
-}
-
-/// Fetches messages of one room. Where a filter selects the rooms, their consumer comes with them.
-async fn fetch(
-    desk: &Desk,
-    rooms: Option<&mut RoomsConsumer>,
-    most: u32,
-    wait: Duration,
-) -> std::result::Result<(Option<Consumer>, Vec<Fetched>), Error> {
-    let Some(rooms) = rooms else {
-        return Ok((None, desk.retrying(async || desk.consumer.fetch(most, wait).await).await?));
-    };
-    let rooms = tokio::sync::Mutex::new(rooms);
-    let found = desk.retrying(async || rooms.lock().await.fetch(most, wait).await).await?;
-    Ok(found.map_or_else(|| (None, Vec::new()), |(consumer, found)| (Some(consumer), found)))
-}
-
-fn sequences(of: impl Iterator<Item = Fetched>) -> Vec<Sequence> {
-    of.map(|fetched| fetched.message.sequence).collect()
+    reader: Option<Reader>,
+    sink: tokio::sync::Mutex<Sink>,
+    tally: Mutex<Tally>,
+    aborted: SetOnce<Abort>,
 }
 
 /// Counts of the messages, by result.
 #[derive(Default)]
 struct Tally {
-    /// Deliveries that were worked on.
-    seen: u64,
     acked: u64,
-    again: BTreeSet<(Subject, Sequence)>,
+    again: BTreeSet<(RoomId, Sequence)>,
     dead: u64,
-    unopened: BTreeSet<(Subject, Sequence)>,
+    unopened: BTreeSet<(RoomId, Sequence)>,
 }
 
 impl Tally {
-    fn ack(&mut self, subject: &Subject, done: &[Sequence]) {
-        self.acked += done.len() as u64;
-        for sequence in done {
-            let place = (subject.clone(), *sequence);
+    fn ack(&mut self, place: (RoomId, Sequence)) {
+        self.acked += 1;
+        self.again.remove(&place);
+        self.unopened.remove(&place);
+    }
+
+    fn fail(&mut self, failed: &FailedJob) {
+        let place = (failed.room_id, failed.sequence);
+        if failed.is_dead {
             self.again.remove(&place);
-            self.unopened.remove(&place);
+            self.dead += 1;
+        } else {
+            self.again.insert(place);
         }
     }
 
@@ -254,277 +155,195 @@ impl Tally {
     }
 }
 
-impl Work<'_> {
-    async fn until_end(&mut self) -> Result<End> {
-        loop {
-            let left = self.args.count.map_or(u64::MAX, |count| count.saturating_sub(self.desk.tally.seen));
-            if left == 0 {
-                return Ok(End::Counted);
-            }
-            if self.desk.stop.is_wanted() {
-                return Ok(End::Stopped);
-            }
-            let (most, wait) = (left.min(self.together.into()) as u32, self.wait());
-            // Commands may not use standard output.
-            let reader = self.reader.as_ref().filter(|_| self.args.command.is_empty());
-            let fetched = tokio::select! {
-                fetched = fetch(&self.desk, self.rooms.as_mut(), most, wait) => fetched?,
-                () = self.desk.stop.wanted() => return Ok(End::Stopped),
-                () = reader::gone(reader) => return Ok(End::Unread),
-            };
-            let (consumer, fetched) = fetched;
-            // A fetch also ends without messages during an outage.
-            if !fetched.is_empty() {
-                self.desk.waits.over();
-            }
-            if fetched.is_empty() && self.args.until_empty {
-                return Ok(End::Empty);
-            }
-            if let (Some(consumer), Some(first)) = (consumer, fetched.first()) {
-                self.turn_to(&first.message, consumer).await?;
-            }
-            self.desk.tally.seen += fetched.len() as u64;
-            // Messages in hand are finished: one that is cut off would be delivered again.
-            let end = match self.args.command.is_empty() {
-                true => self.print(fetched).await?,
-                false => self.execute_each(fetched).await?,
-            };
-            if let Some(end) = end {
-                return Ok(end);
-            }
+impl Work {
+    /// Completes when the worker is to end.
+    async fn shutdown(self: Arc<Self>) {
+        // Commands may not use standard output.
+        let reader = self.reader.as_ref().filter(|_| self.command.is_empty());
+        tokio::select! {
+            biased;
+            _ = self.aborted.wait() => {}
+            () = self.stop.wanted() => {}
+            () = reader::gone(reader) => drop(self.abort(Abort::Unread)),
         }
     }
 
-    /// Begins to work for the room of a message.
-    async fn turn_to(&mut self, message: &Received, consumer: Consumer) -> Result<()> {
-        self.desk.consumer = consumer;
-        if *self.desk.subject.as_str() != *message.subject || self.known.name.is_empty() {
-            self.desk.subject = message.subject.parse().map_err(|error| Failure::local(format!("{error}")))?;
-            let known = self.desk.patiently(async || self.client.consumers(&self.desk.subject).await).await?;
-            self.known = known.into_iter().find(|known| known.name == self.args.name.as_str()).unwrap_or_default();
+    /// Ends the worker for the first reason that is given. Returning the result gives the job to another worker.
+    fn abort(&self, reason: Abort) -> JobError {
+        drop(self.aborted.set(reason));
+        JobError::shutdown()
+    }
+
+    async fn handle(self: Arc<Self>, job: Job) -> Handled {
+        self.waits.over();
+        match &self.command[..] {
+            [] => self.print(job.message).await,
+            [program, arguments @ ..] => self.execute(program, arguments, job).await,
         }
-        Ok(())
     }
 
-    fn wait(&self) -> Duration {
-        if self.args.until_empty { Duration::ZERO } else { WAIT }
-    }
-
-    /// Interval at which the consumer is told that a message is still being worked on.
-    fn beat(&self) -> Duration {
-        Duration::from_millis(self.known.settings.unwrap_or_default().ack_wait_ms.max(1_000)) / 3
-    }
-
-    /// Defers a message that cannot be opened. It has not failed, as its key may still arrive.
-    async fn defer(&mut self, message: &Received, refusal: Refusal) -> Result<()> {
-        let sequence = message.sequence;
-        if self.desk.tally.unopened.insert((self.desk.subject.clone(), sequence)) {
-            // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
-            if self.args.command.is_empty() || self.out.json {
-                self.sink.write_unreadable(message, refusal)?;
-                self.sink.flush()?;
-            }
-            let subject = &self.desk.subject;
-            self.out.hint(format!(
-                "the message with sequence {sequence} cannot be decrypted yet [{}], so it stays unacknowledged; for \
-                 the reason, run: unibusctl explain {subject} {sequence}",
-                refusal.as_str()
-            ));
-        }
-        self.desk.opener.finish().await?;
-        let consumer = &self.desk.consumer;
-        Ok(self.desk.patiently(async || consumer.defer([sequence], UNOPENED_PAUSE).await).await?)
-    }
-
-    /// Prints messages and acknowledges each once it is written, or in a pipe once its reader has taken it.
-    async fn print(&mut self, fetched: Vec<Fetched>) -> Result<Option<End>> {
-        let begun = Instant::now();
-        let mut left: VecDeque<Fetched> = fetched.into();
-        let (mut written, mut end) = (Vec::new(), None);
-        while let Some(Fetched { message, deliveries }) = left.pop_front() {
-            let (message, refusal) = self.desk.open(message).await?;
-            if let Some(refusal) = refusal {
-                self.defer(&message, refusal).await?;
-                continue;
-            }
-            match self.write(&message, &mut written, &mut left).await? {
-                Written::Taken => written.push(message.sequence),
-                Written::Failed(why) => self.fail(message.sequence, deliveries, &why).await?,
-                Written::Left(why) => {
-                    end = Some(why);
-                    left.push_front(Fetched { message, deliveries });
-                    break;
-                }
-            }
-        }
-        let flushed = self.sink.flush();
-        if flushed.is_err() {
-            self.desk.release(&written).await?;
-            written.clear();
-        }
-        self.desk.ack(&mut written).await?;
-        self.desk.release(&sequences(left.into_iter())).await?;
-        flushed?;
-        let is_fast = begun.elapsed() < SOON;
-        self.together = if is_fast { TOGETHER_MAX.min(2 * self.together) } else { 1.max(self.together / 2) };
-        Ok(end)
-    }
-
-    /// Writes a message. While a slow reader takes it, the `left` ones are returned for others.
-    async fn write(
-        &mut self,
-        message: &Received,
-        written: &mut Vec<Sequence>,
-        left: &mut VecDeque<Fetched>,
-    ) -> Result<Written> {
-        let beat = self.beat();
-        let Self { client, sink, reader, desk, .. } = self;
-        let stop = desk.stop.clone();
-        let stopped = async || {
+    /// Prints a message. It is done once it is written, or in a pipe once its reader has taken it.
+    async fn print(&self, message: Received) -> Handled {
+        let last_chance = async {
             // A file takes everything at once.
-            match reader {
-                Some(_) => stop.wanted().await,
-                None => std::future::pending().await,
+            match self.reader {
+                Some(_) => self.stop.wanted().await,
+                None => pending().await,
             }
             tokio::time::sleep(LAST_CHANCE).await;
         };
-        let mut writing = pin!(write_one(client, sink, reader.as_ref(), message));
+        tokio::select! {
+            biased;
+            written = self.write(message) => written,
+            () = last_chance => Err(JobError::shutdown()),
+        }
+    }
+
+    async fn write(&self, message: Received) -> Handled {
+        let mut sink = self.sink.lock().await;
+        let Some(blob) = message.blob().filter(|_| sink.is_raw()) else {
+            let bytes = sink.render(&Item::Message(message)).map_err(|error| self.output_failed(error))?;
+            return self.hand_over(&mut sink, &bytes).await;
+        };
+
+        let name = blob.name.clone();
+        let mut file = self.client.read_blob(message.room_id, blob).map_err(|error| JobError::retry(error.message))?;
+        let mut is_begun = false;
         loop {
-            tokio::select! {
-                biased;
-                result = &mut writing => return result,
-                () = stopped() => return Ok(Written::Left(End::Stopped)),
-                () = tokio::time::sleep(beat) => {
-                    desk.ack(written).await?;
-                    desk.release(&sequences(left.drain(..))).await?;
-                    desk.consumer.in_progress([message.sequence]).await.ok();
+            match file.next().await {
+                Ok(Some(part)) => self.hand_over(&mut sink, &part).await?,
+                Ok(None) => return Ok(()),
+                Err(error) => {
+                    // The reader could not tell where the incomplete file ends, so nothing may follow it.
+                    if is_begun {
+                        let step = format!("sequence {}: only a part of {name:?} was written", message.sequence);
+                        self.abort(Abort::Failed(Failure::from(error.clone()).during(step)));
+                    }
+                    return Err(JobError::retry(error.message));
                 }
             }
+            is_begun = true;
         }
     }
 
-    async fn execute_each(&mut self, fetched: Vec<Fetched>) -> Result<Option<End>> {
-        for Fetched { message, deliveries } in fetched {
-            let sequence = message.sequence;
-            let (message, refusal) = self.desk.open(message).await?;
-            if let Some(refusal) = refusal {
-                self.defer(&message, refusal).await?;
-                continue;
-            }
-            match self.execute(&message, deliveries).await? {
-                Ok(()) => self.desk.ack(&mut vec![sequence]).await?,
-                // It could not write: the reader of the next run gets the message.
-                Err(_) if self.reader.as_ref().is_some_and(Reader::is_gone) => {
-                    self.desk.release(&[sequence]).await?;
-                    self.out.hint("stopped, because the program reading the command's output has exited");
-                    return Ok(Some(End::Unread));
-                }
-                Err(why) => self.fail(sequence, deliveries, &why).await?,
-            }
+    async fn hand_over(&self, sink: &mut Sink, bytes: &[u8]) -> Handled {
+        match sink.hand_over(bytes, self.reader.as_ref()).await {
+            Ok(true) => sink.flush().map_err(|error| self.output_failed(error)),
+            Ok(false) => Err(self.abort(Abort::Unread)),
+            Err(error) => Err(self.output_failed(error)),
         }
-        Ok(None)
     }
 
-    /// Runs the command for a message; the inner error is the reason why the message is not done.
-    async fn execute(&self, message: &Received, deliveries: u32) -> Result<std::result::Result<(), String>> {
-        let [name, arguments @ ..] = &self.args.command[..] else { return Ok(Ok(())) };
-        let mut command = program::command(name, arguments, message);
+    fn output_failed(&self, error: impl Into<Failure>) -> JobError {
+        self.abort(Abort::Failed(error.into()))
+    }
+
+    /// Runs the command for a job. The reasons for failures name nothing from the message, because nodes read them.
+    async fn execute(&self, name: &str, arguments: &[String], job: Job) -> Handled {
+        let Job { message, deliveries, .. } = job;
+        let mut command = program::command(name, arguments, &message);
         command.env("UNIBUS_SEQUENCE", message.sequence.to_string()).env("UNIBUS_DELIVERIES", deliveries.to_string());
         let input = match message.blob() {
-            None => Input::Body(message.body.clone()),
+            None => Input::Body(message.body),
             Some(blob) => {
                 // A script may use the name without checking it.
                 command.env("UNIBUS_FILE", if is_plain(&blob.name) { &blob.name } else { "" });
-                match self.client.read_blob(message.room_id, blob) {
-                    Ok(file) => Input::File(Box::new(file)),
-                    Err(error) => return Ok(Err(error.message)),
-                }
+                let file = self.client.read_blob(message.room_id, blob);
+                Input::File(Box::new(file.map_err(|error| JobError::retry(error.message))?))
             }
         };
-        let child = match command.spawn() {
-            Ok(child) => child,
-            Err(error) => {
-                // Another worker that can run it gets the message at once.
-                self.desk.release(&[message.sequence]).await?;
-                return Err(Failure::usage(format!("cannot run {name:?}: {error}; expected an executable program")));
-            }
+        let child = command.spawn().map_err(|error| {
+            let failure = Failure::usage(format!("cannot run {name:?}: {error}; expected an executable program"));
+            self.abort(Abort::Failed(failure))
+        })?;
+
+        let reason = match program::run(child, input).await {
+            Ok(ended) if ended.status.success() => return Ok(()),
+            Ok(ended) => program::words(ended.status),
+            Err(reason) => reason,
         };
-        let beats = async {
-            loop {
-                tokio::time::sleep(self.beat()).await;
-                // If this report is lost, the message may be delivered again; it is not lost.
-                self.desk.consumer.in_progress([message.sequence]).await.ok();
-            }
-        };
-        let ended = tokio::select! {
-            ended = program::run(child, input) => ended,
-            never = beats => never,
-        };
-        Ok(ended.and_then(|ended| match ended.status.success() {
-            true => Ok(()),
-            false => Err(program::words(ended.status)),
-        }))
+        // The command could not write, so the reader of the next run gets the message.
+        if self.reader.as_ref().is_some_and(Reader::is_gone) {
+            self.out.hint("stopped, because the program reading the command's output has exited");
+            return Err(self.abort(Abort::Unread));
+        }
+        Err(JobError::retry(reason))
     }
 
-    /// Returns a failed message, or sets it aside after its last delivery, and reports that.
-    async fn fail(&mut self, sequence: Sequence, deliveries: u32, why: &str) -> Result<()> {
-        let most = |known: &v1::Consumer| known.settings.unwrap_or_default().deliveries_max;
-        if deliveries >= most(&self.known) {
-            // The settings may have changed since.
-            let known = self.desk.patiently(async || self.client.consumers(&self.desk.subject).await).await?;
-            let known = known.into_iter().find(|known| known.name == self.args.name.as_str());
-            self.known = known.unwrap_or_else(|| self.known.clone());
+    /// Counts the outcome of a delivery, and tells the user unless it is a success.
+    fn report(&self, event: WorkerEvent) {
+        self.waits.over();
+        match event {
+            WorkerEvent::Acknowledged { room_id, sequence, .. } => self.tally.lock().ack((room_id, sequence)),
+            WorkerEvent::Failed(failed) => self.report_failed(&failed),
+            WorkerEvent::Deferred { message, refusal, .. } => self.report_deferred(&message, refusal),
+            _ => {}
         }
-        let (most, consumer) = (most(&self.known), &self.desk.consumer);
-        let is_last = deliveries >= most && self.known.dead < DEAD_MAX;
-        if is_last {
-            self.desk.patiently(async || consumer.fail(sequence, why, true).await).await?;
-            self.desk.tally.again.remove(&(self.desk.subject.clone(), sequence));
-            self.desk.tally.dead += 1;
-        } else {
-            self.desk.patiently(async || consumer.fail(sequence, why, false).await).await?;
-            self.desk.tally.again.insert((self.desk.subject.clone(), sequence));
+    }
+
+    fn report_deferred(&self, message: &Received, refusal: Refusal) {
+        let Received { subject, sequence, .. } = message;
+        if !self.tally.lock().unopened.insert((message.room_id, *sequence)) {
+            return;
         }
-        let (subject, name) = (&self.desk.subject, &self.args.name);
+        // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
+        let has_line = self.command.is_empty() || self.out.json;
+        let is_ending = self.stop.is_wanted() || self.aborted.initialized();
+        if has_line && !is_ending {
+            let mut sink = self.sink.try_lock().expect("deferred messages are reported between handlers");
+            if let Err(error) = sink.write_unreadable(message, refusal).and_then(|()| sink.flush()) {
+                self.output_failed(error);
+            }
+        }
+        self.out.hint(format!(
+            "the message with sequence {sequence} cannot be decrypted yet [{}], so it stays unacknowledged; for the \
+             reason, run: unibusctl explain {subject} {sequence}",
+            refusal.as_str()
+        ));
+    }
+
+    fn report_failed(&self, failed: &FailedJob) {
+        self.tally.lock().fail(failed);
+        let FailedJob { subject, sequence, reason, deliveries, deliveries_max, is_dead, .. } = failed;
         if self.out.json {
             let value = json!({
-                "subject": subject.as_str(),
+                "subject": &**subject,
                 "sequence": sequence.0,
-                "reason": why,
+                "reason": reason,
                 "deliveries": deliveries,
-                "deliveries_max": most,
-                "dead": is_last,
+                "deliveries_max": deliveries_max,
+                "dead": is_dead,
             });
-            self.out.talk(with_schema("message_failed", value).to_string());
-            return Ok(());
+            return self.out.talk(with_schema("message_failed", value).to_string());
         }
-        let became = match is_last {
+        let name = &self.name;
+        let became = match is_dead {
             true => {
                 format!("set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}")
             }
-            false if deliveries >= most => format!(
+            false if deliveries >= deliveries_max => format!(
                 "the message will be delivered again instead of becoming a dead letter, because the consumer already \
                  has the maximum of {DEAD_MAX} dead letters"
             ),
             false => "comes again".into(),
         };
-        self.out.hint(format!("sequence {sequence} failed ({why}), {} of {most}: {became}", ordinal(deliveries)));
-        Ok(())
+        let delivery = ordinal(*deliveries);
+        self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
     }
 
     /// Reports the messages that are left although none can be delivered now.
-    async fn check_left(&self) -> Result<()> {
-        if self.rooms.is_none() {
-            return self.check_left_in(&self.desk.subject).await;
+    async fn check_left(&self, rooms: &SubjectFilter) -> Result<()> {
+        if let Some(subject) = rooms.as_subject() {
+            return self.check_left_in(&subject).await;
         }
-        for subject in stored_rooms(&self.client, &self.args.rooms).await? {
+        for subject in stored_rooms(&self.client, rooms).await? {
             self.check_left_in(&subject).await?;
         }
         Ok(())
     }
 
     async fn check_left_in(&self, subject: &Subject) -> Result<()> {
-        let name = &self.args.name;
+        let name = &self.name;
         let state = find(&self.client, subject, name).await?;
         let in_hand = state.unacked.saturating_sub(state.waiting);
         let mut left = Vec::new();
@@ -561,36 +380,5 @@ impl Work<'_> {
             left.join(", ")
         );
         Err(Failure { code: "LEFT".into(), ..Failure::local(message).partly() }.remedy(remedy))
-    }
-}
-
-/// Writes a message; in a pipe it completes when its reader has taken it.
-async fn write_one(client: &Client, sink: &mut Sink, reader: Option<&Reader>, message: &Received) -> Result<Written> {
-    let taken = |is_taken| if is_taken { Written::Taken } else { Written::Left(End::Unread) };
-    let Some(blob) = message.blob().filter(|_| sink.is_raw()) else {
-        let bytes = sink.render(&Item::Message(message.clone()))?;
-        return Ok(taken(sink.hand_over(&bytes, reader).await?));
-    };
-    let name = blob.name.clone();
-    let mut file = match client.read_blob(message.room_id, blob) {
-        Ok(file) => file,
-        Err(error) => return Ok(Written::Failed(error.message)),
-    };
-    let mut is_begun = false;
-    loop {
-        match file.next().await {
-            Ok(Some(part)) => {
-                is_begun = true;
-                if !sink.hand_over(&part, reader).await? {
-                    return Ok(taken(false));
-                }
-            }
-            Ok(None) => return Ok(taken(true)),
-            Err(error) if !is_begun => return Ok(Written::Failed(error.message)),
-            Err(error) => {
-                let message = format!("sequence {}: only a part of {name:?} was written", message.sequence);
-                return Err(Failure::from(error).during(message));
-            }
-        }
     }
 }

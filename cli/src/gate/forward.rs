@@ -12,29 +12,28 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{Consumer, Fetched, Start};
+use unibus_client::{Job, JobError, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config;
+use super::entry::describe;
 use super::post::Poster;
-use super::room::Room;
 use super::secret::{Secret, standard_content};
+use super::work::bus;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
 use crate::session::During;
 use crate::time::now_ms;
 
-/// Messages that are fetched at a time.
-const TOGETHER: u32 = 8;
-/// Longest wait of a fetch for a message.
-const WAIT: Duration = Duration::from_secs(5);
+/// Messages that are fetched beyond the one that is posted next, which makes batches of 8.
+const PREFETCH: usize = 7;
+/// Time without a failure after which the next one is reported again.
+const RECOVERED: Duration = Duration::from_secs(5);
 /// Pause before a cluster that could not answer is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Pause before a message whose key is missing is tried again.
-const UNOPENED_PAUSE: Duration = Duration::from_secs(30);
 
 /// A URL that gets the messages of a room.
 #[derive(Clone, Debug, Deserialize)]
@@ -109,54 +108,48 @@ impl Forward {
 
     /// Posts messages until the gate ends.
     pub async fn run(self, gate: Arc<Gate>, out: Output) {
+        let forward = Arc::new(self);
         let mut is_told = false;
         loop {
             let begun = Instant::now();
-            let ended = tokio::select! {
-                ended = self.deliver(&gate, out) => ended,
-                () = gate.stop.wanted() => return,
-            };
-            // A failure after a longer success is reported again.
-            is_told &= begun.elapsed() < WAIT;
+            let ended = forward.deliver(&gate, out).await;
+            if gate.stop.is_wanted() {
+                return;
+            }
+            is_told &= begun.elapsed() < RECOVERED;
             if let Err(failure) = ended
                 && !std::mem::replace(&mut is_told, true)
             {
-                out.hint(format!("forward {:?} is waiting: {} [{}]", self.name, failure.message, failure.code));
+                out.hint(format!("forward {:?} is waiting: {} [{}]", forward.name, failure.message, failure.code));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    async fn deliver(&self, gate: &Gate, out: Output) -> Result<()> {
+    async fn deliver(self: &Arc<Self>, gate: &Gate, out: Output) -> Result<()> {
         let room = gate.rooms.get(&self.room).await?;
         let name = self.consumer().map_err(Failure::local)?;
         let step = format!("forward {:?} from {}", self.name, self.room);
         // An existing consumer continues from its position; a new one begins with new messages.
         let settings = ConsumerSettings::default();
         room.client.change_consumer(room.id, &name, settings, Some(Start::Latest), false).await.during(&step)?;
-        let consumer = room.client.consumer(room.id, name.clone());
-        let poster = Poster::new(&self.url, self.ca.as_deref()).map_err(Failure::local)?;
-        loop {
-            for fetched in consumer.fetch(TOGETHER, WAIT).await.during(&step)? {
-                self.post(&room, &consumer, &poster, fetched, out).await?;
-            }
-        }
+        let poster = Arc::new(Poster::new(&self.url, self.ca.as_deref()).map_err(Failure::local)?);
+
+        let stop = gate.stop.clone();
+        let worker = bus(&room)?
+            .worker(self.room.as_str(), name.as_str())
+            .in_room(room.id)
+            .prefetch(PREFETCH)
+            .fail_on_outage()
+            .shutdown_on(async move { stop.wanted().await });
+        worker.run(|job| self.clone().post(poster.clone(), job, out)).await.map(drop).during(&step)
     }
 
-    async fn post(
-        &self,
-        room: &Room,
-        consumer: &Consumer,
-        poster: &Poster,
-        Fetched { message, deliveries }: Fetched,
-        out: Output,
-    ) -> Result<()> {
-        let (place, step) = (message.sequence, format!("forward {:?}", self.name));
-        let Some((value, body)) = room.read(message).await.during(&step)? else {
-            return consumer.defer([place], UNOPENED_PAUSE).await.during(&step);
-        };
-        let (body, kind) = self.format.render(&value, &body);
-        let (id, seconds) = (format!("{}/{place}", self.room), (now_ms() / 1_000).to_string());
+    async fn post(self: Arc<Self>, poster: Arc<Poster>, job: Job, out: Output) -> std::result::Result<(), JobError> {
+        let Job { message, deliveries, .. } = job;
+        let (body, kind) = self.format.render(&describe(&message, None), &message.body);
+        let id = format!("{}/{}", self.room, message.sequence);
+        let seconds = (now_ms() / 1_000).to_string();
         let mut headers = vec![
             ("content-type", kind.to_owned()),
             ("webhook-id", id.clone()),
@@ -167,13 +160,11 @@ impl Forward {
             let signature = secret.standard().sign(&standard_content(&id, &seconds, &body));
             headers.push(("webhook-signature", format!("v1,{}", BASE64.encode(signature))));
         }
-        match poster.post(&headers, body).await {
-            Ok(()) => consumer.ack([place]).await.during(&step),
-            Err(why) => {
-                out.hint(format!("{step}: delivery of {id} failed on attempt {deliveries}: {why}"));
-                consumer.nak([place], Duration::ZERO).await.during(&step)
-            }
-        }
+        poster.post(&headers, body).await.map_err(|why| {
+            out.hint(format!("forward {:?}: delivery of {id} failed on attempt {deliveries}: {why}", self.name));
+            // The details may name the receiver, which the nodes need not know.
+            JobError::retry("the receiver did not accept the message")
+        })
     }
 }
 

@@ -2,15 +2,17 @@
 //!
 //! Consumers belong to the gate's user: every token that may read the room shares them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::http::HeaderMap;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{Fetched, Message};
-use unibus_proto::id::ConsumerName;
+use unibus_client::{Job, JobOutcome, Jobs, Message, Start, Unibus};
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::{BODY_BYTES_MAX, UNACKED_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -18,10 +20,11 @@ use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config::Verb;
+use super::entry::describe;
 use super::problem::Problem;
 use super::request::{Options, subject};
+use super::room::Room;
 use super::routes::{Answered, object};
-use crate::commands::start_at;
 use crate::parse::{self, StartAt};
 use crate::session::{During, keys_dir};
 
@@ -31,8 +34,31 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const ASK_WAIT: Duration = Duration::from_secs(10);
 /// Largest list of results, in bytes.
 const SETTLED_BYTES_MAX: usize = 64 << 10;
-/// Pause before a message that cannot be opened is delivered again.
-const UNOPENED_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum number of workers that are kept between requests.
+const WORKERS_MAX: usize = 1_000;
+
+/// The workers of earlier requests, which have the keys and members of their rooms loaded.
+static WORKERS: Mutex<BTreeMap<(RoomId, ConsumerName), Jobs>> = Mutex::new(BTreeMap::new());
+
+/// The bus through which the gate takes jobs from a room.
+pub(super) fn bus(room: &Room) -> crate::exit::Result<Unibus> {
+    Ok(Unibus::from_client(room.client.clone()).keys_in(keys_dir()?))
+}
+
+/// The jobs of a consumer.
+fn jobs(room: &Room, name: ConsumerName) -> crate::exit::Result<Jobs> {
+    let key = (room.id, name);
+    let mut workers = WORKERS.lock();
+    if let Some(jobs) = workers.get(&key) {
+        return Ok(jobs.clone());
+    }
+    let jobs = bus(room)?.worker(room.subject.as_str(), key.1.as_str()).in_room(room.id).jobs()?;
+    if workers.len() >= WORKERS_MAX {
+        workers.pop_first();
+    }
+    workers.insert(key, jobs.clone());
+    Ok(jobs)
+}
 
 /// The room and the consumer in a path, if the request may read the room.
 fn named(gate: &Gate, headers: &HeaderMap, room: &str, name: &str) -> Result<(Subject, ConsumerName), Problem> {
@@ -53,7 +79,12 @@ pub async fn put(
     options.finish("from")?;
     let room = gate.rooms.get(&room).await?;
     let moves = matches!(from, Some(StartAt::Sequence(_)));
-    let put = room.client.change_consumer(room.id, &name, ConsumerSettings::default(), from.map(start_at), moves);
+    let start = from.map(|from| match from {
+        StartAt::Earliest => Start::Earliest,
+        StartAt::Latest => Start::Latest,
+        StartAt::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
+    });
+    let put = room.client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
     let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
     Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created })))
 }
@@ -71,23 +102,21 @@ pub async fn fetch(
     options.finish("count, wait")?;
     let room = gate.rooms.get(&room).await?;
     let step = format!("fetch from {name} of {}", room.subject);
-    let consumer = room.client.consumer(room.id, name);
+    let jobs = jobs(&room, name)?;
     let fetched = tokio::select! {
-        fetched = consumer.fetch(count, wait) => fetched.during(&step)?,
+        fetched = jobs.fetch(count, wait) => fetched.during(&step)?,
         () = gate.stop.wanted() => Vec::new(),
     };
-    let mut messages = Vec::with_capacity(fetched.len());
-    for Fetched { message, deliveries } in fetched {
-        let place = message.sequence;
-        match room.read(message).await.during(&step)? {
-            Some((mut value, _)) => {
-                value["deliveries"] = deliveries.into();
-                messages.push(value);
-            }
-            None => consumer.defer([place], UNOPENED_PAUSE).await.during(&step)?,
-        }
-    }
+    // The gate cannot tell whether its caller still works on a job, so it extends no lease.
+    let messages: Vec<_> = fetched.into_iter().map(|job| describe_job(&job.detach())).collect();
     Ok(object("fetched", json!({ "messages": messages })))
+}
+
+/// The JSON form of a job: its message, with the number of deliveries.
+fn describe_job(job: &Job) -> Value {
+    let mut value = describe(&job.message, None);
+    value["deliveries"] = job.deliveries.into();
+    value
 }
 
 /// Results of delivered messages.
@@ -121,11 +150,11 @@ pub async fn settle(
     }
     let room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
-    let consumer = room.client.consumer(room.id, name);
-    let places = |list: Vec<u64>| list.into_iter().map(Sequence);
-    consumer.ack(places(settled.done)).await.during(&step)?;
-    consumer.term(places(settled.failed)).await.during(&step)?;
-    consumer.nak(places(settled.later), Duration::ZERO).await.during(&step)?;
+    let jobs = jobs(&room, name)?;
+    let Settled { done, failed, later } = settled;
+    for (list, outcome) in [(done, JobOutcome::Done), (failed, JobOutcome::DeadLetter), (later, JobOutcome::Retry)] {
+        jobs.settle_sequences(list.into_iter().map(Sequence).collect(), outcome).await.during(&step)?;
+    }
     Ok(object("settled", json!({ "count": count })))
 }
 
@@ -143,7 +172,7 @@ pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reques
     let step = format!("ask {room}");
     let mut requester = found.client.requester(&room, &keys_dir()?).await.during(&step)?;
     let reply = requester.request(Message::new(held.bytes.clone()), wait).await.during(&step)?;
-    let mut value: Value = super::entry::describe(&reply.message, None);
+    let mut value: Value = describe(&reply.message, None);
     value["failed"] = reply.failed.into();
     Ok(object("reply", value))
 }

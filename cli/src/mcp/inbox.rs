@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, Consumer, Fetched, Item, Start};
+use unibus_client::{Client, JobOutcome, Jobs, LeasedJob, Start, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
@@ -16,21 +15,18 @@ use unibus_proto::v1::ConsumerSettings;
 use crate::envelope::{Envelope, INBOX, Place};
 use crate::exit::{Failure, Result};
 use crate::gate::entry::describe;
-use crate::session::{During, sealer};
+use crate::session::{During, keys_dir};
 
 /// Messages that are fetched at a time.
 const TOGETHER: u32 = 16;
 /// Time after which other waiting calls search again.
 const TURN: Duration = Duration::from_secs(1);
-/// Pause before a message that cannot be opened is delivered again.
-const UNOPENED_PAUSE: Duration = Duration::from_secs(30);
 
 /// The inbox of an agent.
 pub struct Inbox {
-    client: Client,
+    bus: Unibus,
     room: std::result::Result<Subject, String>,
-    consumer: OnceCell<(Consumer, Duration)>,
-    opener: tokio::sync::Mutex<Opener>,
+    jobs: OnceCell<Jobs>,
     /// Held by the call that fetches messages for all calls.
     turn: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -42,6 +38,8 @@ struct State {
     unseen: BTreeMap<u64, Value>,
     /// Shown to the model, which has not finished them.
     held: BTreeMap<u64, Question>,
+    /// The jobs of all unseen and held messages, which keep them with this program.
+    leased: BTreeMap<u64, LeasedJob>,
     /// Conversations whose answer a call waits for.
     awaited: BTreeSet<String>,
 }
@@ -77,6 +75,14 @@ fn thread_of(message: &Value) -> Option<String> {
 }
 
 impl State {
+    fn add(&mut self, job: LeasedJob) {
+        let place = job.message.sequence.0;
+        let mut value = describe(&job.message, None);
+        value["deliveries"] = job.deliveries.into();
+        self.unseen.insert(place, value);
+        self.leased.insert(place, job);
+    }
+
     fn take(&mut self, wanted: Wanted<'_>) -> Vec<Value> {
         let (unseen, awaited) = (&self.unseen, &self.awaited);
         let is_wanted = |message: &Value| {
@@ -112,9 +118,8 @@ impl Inbox {
     pub fn new(client: Client) -> Result<Self> {
         Ok(Self {
             room: Place::In.of_user(&client.identity().handle),
-            opener: tokio::sync::Mutex::new(Opener::new(sealer(client.clone())?)),
-            client,
-            consumer: OnceCell::new(),
+            bus: Unibus::from_client(client).keys_in(keys_dir()?),
+            jobs: OnceCell::new(),
             turn: tokio::sync::Mutex::default(),
             state: Mutex::default(),
         })
@@ -129,26 +134,26 @@ impl Inbox {
         self.state.lock()
     }
 
-    /// The consumer, and the time for which a message belongs to its receiver.
-    async fn consumer(&self) -> Result<&(Consumer, Duration)> {
+    /// The jobs of the inbox. The first call creates its consumer.
+    async fn jobs(&self) -> Result<&Jobs> {
         let room = self.room()?;
+        let client = self.bus.client();
         let open = async || {
             let name = INBOX.parse().expect("a name");
-            let made =
-                self.client.change_consumer(room, &name, ConsumerSettings::default(), Some(Start::Earliest), false);
-            let (consumer, _) = made.await.during(format!("open the inbox {room}")).map_err(|failure| {
+            let made = client.change_consumer(room, &name, ConsumerSettings::default(), Some(Start::Earliest), false);
+            made.await.during(format!("open the inbox {room}")).map_err(|failure| {
                 let is_missing = failure.code == unibus_client::ErrorCode::RoomNotFound.as_str();
-                let agent = &self.client.identity().handle;
+                let agent = &client.identity().handle;
                 if is_missing {
                     failure.remedy(format!("ask an admin to run: unibusctl agent new {agent}"))
                 } else {
                     failure
                 }
             })?;
-            let wait = Duration::from_millis(consumer.settings.unwrap_or_default().ack_wait_ms.max(1_000));
-            Ok::<_, Failure>((self.client.consumer(room, name), wait))
+            // A model may take any time.
+            Ok::<_, Failure>(self.bus.worker(room.as_str(), INBOX).job_timeout(Duration::MAX).jobs()?)
         };
-        self.consumer.get_or_try_init(open).await
+        self.jobs.get_or_try_init(open).await
     }
 
     /// Reserves the answers of a conversation for the caller until the result is dropped.
@@ -159,7 +164,7 @@ impl Inbox {
 
     /// Returns messages as soon as there is one, or none if none arrives by `until`.
     pub async fn take(&self, wanted: Wanted<'_>, until: Instant) -> Result<Vec<Value>> {
-        let (consumer, _) = self.consumer().await?;
+        let jobs = self.jobs().await?;
         let mut is_first = true;
         loop {
             let found = self.state().take(wanted);
@@ -174,21 +179,9 @@ impl Inbox {
                 return Ok(found);
             }
             is_first = false;
-            let fetched = consumer.fetch(TOGETHER, left.min(TURN)).await.during("read the inbox")?;
-            for Fetched { message, deliveries } in fetched {
-                let place = message.sequence;
-                let (item, refusal) =
-                    self.opener.lock().await.open(Item::Message(message)).await.during("read the inbox")?;
-                let Item::Message(message) = item else { continue };
-                if refusal.is_some() {
-                    consumer.defer([place], UNOPENED_PAUSE).await.during("read the inbox")?;
-                    continue;
-                }
-                let mut value = describe(&message, None);
-                value["deliveries"] = deliveries.into();
-                self.state().unseen.insert(place.0, value);
+            for job in jobs.fetch(TOGETHER, left.min(TURN)).await.during("read the inbox")? {
+                self.state().add(job);
             }
-            self.opener.lock().await.finish().await.during("read the inbox")?;
         }
     }
 
@@ -210,45 +203,33 @@ impl Inbox {
 
     /// Reports the result of a message to the consumer.
     pub async fn settle(&self, place: u64, fate: Fate) -> Result<()> {
-        let (consumer, _) = self.consumer().await?;
-        let sequence = [Sequence(place)];
-        let settled = match fate {
-            Fate::Done => consumer.ack(sequence).await,
-            Fate::Failed => consumer.term(sequence).await,
-            Fate::Later => consumer.nak(sequence, Duration::ZERO).await,
+        let jobs = self.jobs().await?;
+        let outcome = match fate {
+            Fate::Done => JobOutcome::Done,
+            Fate::Failed => JobOutcome::DeadLetter,
+            Fate::Later => JobOutcome::Retry,
+        };
+        let leased = self.state().leased.remove(&place);
+        let settled = match leased {
+            Some(job) => jobs.settle(vec![job], outcome).await,
+            // The model may have got the message from an earlier program.
+            None => jobs.settle_sequences(vec![Sequence(place)], outcome).await,
         };
         settled.during(format!("finish message {place} of the inbox"))?;
         self.state().held.remove(&place);
         Ok(())
     }
 
-    /// Keeps messages with this program while it runs.
-    pub async fn beat(&self) {
-        loop {
-            let wait = self.consumer.get().map_or(TURN, |(_, wait)| *wait / 3);
-            tokio::time::sleep(wait).await;
-            let Some((consumer, _)) = self.consumer.get() else { continue };
-            let all: Vec<_> = {
-                let state = self.state();
-                state.held.keys().chain(state.unseen.keys()).map(|place| Sequence(*place)).collect()
-            };
-            if !all.is_empty() {
-                // If this report is lost, the messages may be delivered again; they are not lost.
-                consumer.in_progress(all).await.ok();
-            }
-        }
-    }
+    /// Does nothing, because the SDK extends the leases of the messages.
+    pub async fn beat(&self) {}
 
-    /// Returns unfinished messages.
+    /// Returns unfinished messages. A delivery counts only if the model has seen the message.
     pub async fn leave(&self) {
-        let Some((consumer, _)) = self.consumer.get() else { return };
-        let State { unseen, held, .. } = std::mem::take(&mut *self.state());
-        if !unseen.is_empty() {
-            consumer.release(unseen.into_keys().map(Sequence)).await.ok();
-        }
-        if !held.is_empty() {
-            consumer.nak(held.into_keys().map(Sequence), Duration::ZERO).await.ok();
-        }
+        let Some(jobs) = self.jobs.get() else { return };
+        let State { held, leased, .. } = std::mem::take(&mut *self.state());
+        let (shown, unseen) = leased.into_values().partition(|job| held.contains_key(&job.message.sequence.0));
+        jobs.settle(unseen, JobOutcome::Release).await.ok();
+        jobs.settle(shown, JobOutcome::Retry).await.ok();
     }
 }
 

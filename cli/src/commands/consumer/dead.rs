@@ -1,35 +1,29 @@
 //! `consumer dead` and `consumer retry`: messages that were set aside.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, Item};
+use unibus_client::{Client, DeadLetter, DeadLetters, Item, Unibus};
 use unibus_proto::id::ConsumerName;
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::DeadMessage;
 
 use super::mover::Mover;
 use super::{find, line, own_sequences, subjects_with};
 use crate::args::{DeadCommand, Global};
-use crate::commands::explain::{Found, message_at};
 use crate::commands::sink::Sink;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
-use crate::parse::MessagePlace;
-use crate::session::{During, sealer};
+use crate::session::{During, keys_dir};
 use crate::time::rfc3339;
 
 /// Runs a command of `consumer dead`.
-pub async fn run(client: &Client, command: &DeadCommand, global: &Global, out: Output) -> Result<()> {
+pub async fn run(client: &Client, command: &DeadCommand, _global: &Global, out: Output) -> Result<()> {
     match command {
         DeadCommand::List { rooms, name } => list(client, rooms, name, out).await,
-        DeadCommand::Show { subject, name, sequence } => show(client, subject, name, *sequence, global, out).await,
+        DeadCommand::Show { subject, name, sequence } => show(client, subject, name, *sequence, out).await,
         DeadCommand::Retry { rooms, name, sequences } => retry(client, rooms, name, sequences, out).await,
         DeadCommand::Move { rooms, name, sequences, to } => {
             let chosen = chosen_rooms(client, rooms, name, sequences).await?;
-            let mut mover = Mover::open(client, global, (rooms, &chosen), to).await?;
+            let mut mover = Mover::open(client, (rooms, &chosen), to).await?;
             for subject in chosen.iter().filter(|subject| *subject != to) {
                 let moved = mover.take(subject, name, sequences).await?;
                 let words = || line(rooms, subject, format!("{name}\t{} moved to {to}", count(moved, "message")));
@@ -40,6 +34,12 @@ pub async fn run(client: &Client, command: &DeadCommand, global: &Global, out: O
         }
         DeadCommand::Drop { rooms, name, sequences, .. } => give_up(client, rooms, name, sequences, out).await,
     }
+}
+
+/// The dead letters of a consumer.
+pub(super) fn letters(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<DeadLetters> {
+    let bus = Unibus::from_client(client.clone()).keys_in(keys_dir()?);
+    Ok(bus.dead_letters(subject.as_str(), name.as_str())?)
 }
 
 /// The words for the reason of a dead message.
@@ -62,7 +62,8 @@ fn describe(dead: &DeadMessage) -> Value {
 async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
     let (is_one, mut rows, mut first) = (rooms.as_subject().is_some(), Vec::new(), None);
     for subject in &subjects_with(client, rooms, name).await? {
-        let found = client.dead_messages(subject, name).await.during(format!("dead letters of {name} in {subject}"))?;
+        let found =
+            letters(client, subject, name)?.list().await.during(format!("dead letters of {name} in {subject}"))?;
         if out.json {
             let messages: Vec<_> = found.iter().map(describe).collect();
             let value = json!({ "subject": subject.as_str(), "name": name.as_str(), "messages": messages });
@@ -90,22 +91,15 @@ async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: 
     Ok(())
 }
 
-async fn show(
-    client: &Client,
-    subject: &Subject,
-    name: &ConsumerName,
-    sequence: u64,
-    global: &Global,
-    out: Output,
-) -> Result<()> {
+async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence: u64, out: Output) -> Result<()> {
     let step = format!("dead message {sequence} of {name} in {subject}");
-    let dead = client.dead_messages(subject, name).await.during(&step)?;
+    let mut letters = letters(client, subject, name)?;
+    let dead = letters.list().await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
         let message = format!("{step}: this message is not set aside as a dead letter");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
     };
-    let mut opener = Opener::new(sealer(client.clone())?);
-    let found = read(client, &mut opener, (subject, name, sequence), &step, global.timeout).await?;
+    let found = read(&mut letters, (subject, name, sequence), &step).await?;
     let mut sink = Sink::new(false, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
@@ -122,16 +116,16 @@ async fn show(
 
 /// Reads a dead message. One whose time to live is over is still dead, and can only be dropped.
 pub(super) async fn read(
-    client: &Client,
-    opener: &mut Opener,
+    letters: &mut DeadLetters,
     (subject, name, sequence): (&Subject, &ConsumerName, u64),
     step: &str,
-    patience: Duration,
-) -> Result<Found> {
-    let place = MessagePlace { subject: subject.clone(), sequence };
-    message_at(client, opener, &place, step, patience).await.map_err(|failure| match &*failure.code {
-        "LOCAL" => failure.remedy(format!("unibusctl consumer dead drop {subject} {name} {sequence}")),
-        _ => failure,
+) -> Result<DeadLetter> {
+    letters.read(sequence).await.during(step)?.ok_or_else(|| {
+        let message = format!(
+            "{step}: there is no message with this sequence number: the number belongs to a part of an uploaded file, \
+             the message has expired, or the room has not reached this number yet"
+        );
+        Failure::local(message).remedy(format!("unibusctl consumer dead drop {subject} {name} {sequence}"))
     })
 }
 
@@ -153,13 +147,13 @@ async fn chosen_rooms(
 
 /// The dead messages of these sequences, or all; fails if one of them is not dead.
 pub(super) async fn chosen_messages(
-    client: &Client,
+    letters: &DeadLetters,
     subject: &Subject,
     name: &ConsumerName,
     sequences: &[u64],
     step: &str,
 ) -> Result<Vec<DeadMessage>> {
-    let mut dead = client.dead_messages(subject, name).await.during(step)?;
+    let mut dead = letters.list().await.during(step)?;
     if let Some(other) = sequences.iter().find(|sequence| dead.iter().all(|dead| dead.sequence != **sequence)) {
         let message = format!("{step}: sequence {other} is not set aside as a dead letter; nothing was changed");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
@@ -186,18 +180,17 @@ pub async fn retry(
 
 async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
     let step = format!("retry the dead letters of {name} in {subject}");
-    let consumer = client.consumer(subject, name.clone());
+    let letters = letters(client, subject, name)?;
     let mut retried = 0;
     loop {
         // The nodes list the dead sequences with the consumer, a part at a time.
-        let dead = find(client, subject, name).await?.dead_sequences;
-        let chosen = dead.iter().filter(|sequence| sequences.is_empty() || sequences.contains(sequence));
-        let chosen: Vec<_> = chosen.map(|&sequence| Sequence(sequence)).collect();
+        let mut chosen = find(client, subject, name).await?.dead_sequences;
+        chosen.retain(|sequence| sequences.is_empty() || sequences.contains(sequence));
         if chosen.is_empty() {
             break;
         }
         retried += chosen.len() as u64;
-        consumer.nak(chosen, Duration::ZERO).await.during(&step)?;
+        letters.retry(&chosen).await.during(&step)?;
     }
     if retried < sequences.len() as u64 {
         let message = format!(
@@ -220,10 +213,11 @@ async fn give_up(
 ) -> Result<()> {
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
         let step = format!("drop the dead letters of {name} in {subject}");
-        let chosen = chosen_messages(client, subject, name, sequences, &step).await?;
+        let letters = letters(client, subject, name)?;
+        let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
+        let chosen: Vec<_> = chosen.iter().map(|dead| dead.sequence).collect();
+        letters.discard(&chosen).await.during(step)?;
         let dropped = chosen.len() as u64;
-        let chosen = chosen.iter().map(|dead| Sequence(dead.sequence));
-        client.consumer(subject, name.clone()).ack(chosen).await.during(step)?;
         let words = || line(rooms, subject, format!("{name}\t{} dropped", count(dropped, "message")));
         out.either("consumer_dropped", || json!({ "subject": subject.as_str(), "dropped": dropped }), words)?;
     }

@@ -1,19 +1,16 @@
 //! `consumer dead move`: publishes dead messages to another room, and acknowledges them where they were.
 
 use prost::Message as _;
-use unibus_client::e2e::Opener;
-use unibus_client::{Client, Error, ErrorCode, RoomPublisher};
+use unibus_client::{Client, DeadLetters, Error, ErrorCode, RoomPublisher};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::PRODUCER_LIFETIME;
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
 
-use super::dead::{chosen_messages, read, reason};
-use crate::args::Global;
+use super::dead::{chosen_messages, letters, read, reason};
 use crate::commands::origin::Origin;
 use crate::exit::{Failure, Result};
-use crate::session::{During, publisher, sealer};
+use crate::session::{During, publisher};
 
 /// Headers of the messages in the other room.
 const MOVED: Origin = Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
@@ -22,17 +19,14 @@ const REASON: &str = "unibus-moved-reason";
 /// Moves messages to one room.
 pub(super) struct Mover<'a> {
     client: &'a Client,
-    global: &'a Global,
     to: &'a Subject,
     publisher: RoomPublisher,
-    opener: Opener,
 }
 
 impl<'a> Mover<'a> {
     /// Checks that the other room may have the messages of these rooms. Nothing is published yet.
     pub async fn open(
         client: &'a Client,
-        global: &'a Global,
         (rooms, chosen): (&SubjectFilter, &[Subject]),
         to: &'a Subject,
     ) -> Result<Self> {
@@ -58,18 +52,18 @@ impl<'a> Mover<'a> {
             }
         }
         let publisher = publisher(client, to, |publisher| publisher).await?;
-        Ok(Self { client, global, to, publisher, opener: Opener::new(sealer(client.clone())?) })
+        Ok(Self { client, to, publisher })
     }
 
     /// Moves the dead messages of these sequences, or all, and returns their number.
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
         let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
-        let chosen = chosen_messages(self.client, subject, name, sequences, &step).await?;
-        let consumer = self.client.consumer(subject, name.clone());
+        let mut letters = letters(self.client, subject, name)?;
+        let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
         for (moved, dead) in chosen.iter().enumerate() {
             let one = async {
-                self.copy(subject, name, dead).await?;
-                consumer.ack([Sequence(dead.sequence)]).await.map_err(Failure::from)
+                self.copy(&mut letters, subject, name, dead).await?;
+                letters.discard(&[dead.sequence]).await.map_err(Failure::from)
             };
             one.await.map_err(|failure| {
                 let failure = failure.during(format!("{step}: sequence {}", dead.sequence));
@@ -81,9 +75,15 @@ impl<'a> Mover<'a> {
 
     /// Publishes a message to the other room. The time of a known failure tells a repeated command, which publishes nothing
     /// twice within a day, from another death of the same message. Without it, twice is better than not at all.
-    async fn copy(&mut self, subject: &Subject, name: &ConsumerName, dead: &DeadMessage) -> Result<()> {
+    async fn copy(
+        &mut self,
+        letters: &mut DeadLetters,
+        subject: &Subject,
+        name: &ConsumerName,
+        dead: &DeadMessage,
+    ) -> Result<()> {
         let place = (subject, name, dead.sequence);
-        let found = read(self.client, &mut self.opener, place, "read it", self.global.timeout).await?;
+        let found = read(letters, place, "read it").await?;
         if let Some(refusal) = found.refusal {
             let why = format!("it cannot be decrypted on this device: {refusal}");
             return Err(Failure::of_code(ErrorCode::Corrupt, why)
