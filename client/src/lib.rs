@@ -68,12 +68,12 @@ mod users;
 
 pub use backup::Backup;
 pub use blob::{BlobReader, BlobWriter};
+pub use bus::worker::{
+    DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
+};
 pub use bus::{
     AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,
     Subscribe, Unibus,
-};
-pub use bus::worker::{
-    DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
 };
 pub use client::Client;
 pub use config::ClientConfig;

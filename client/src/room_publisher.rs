@@ -52,7 +52,9 @@ impl RoomPublisher {
     ///
     /// If the future is dropped, some of the first messages may still be sent.
     pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        self.seals.submit(&self.publisher, messages).await
+        let _running = self.client.core.bus.pending.call().await;
+        let answers = self.seals.submit(&self.publisher, messages).await?;
+        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
     }
 
     /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.

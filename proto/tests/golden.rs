@@ -77,6 +77,8 @@ fn every_kind_of_command() {
             Command::FeatureLevel(_) => "feature-level",
             Command::RoomForget(_) => "room-forget",
             Command::RoomPurge(_) => "room-purge",
+            Command::KeyringPut(_) => "keyring-put",
+            Command::WrapsAdd(_) => "wraps-add",
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
@@ -120,6 +122,33 @@ fn fields_of_level_7() {
     check("consumer-fetch-id", &log::ConsumerFetch { fetch_id: 7, ..ex::consumers::fetch_with_keys() });
     check("consumer-ack-fetch-id", &log::ConsumerAck { fetch_id: 7, ..ex::consumers::failed() });
     check("unacked-run-unconfirmed", &row::UnackedRun { fetch_id: 7, unconfirmed: true, ..Default::default() });
+}
+
+#[test]
+fn fields_of_level_8() {
+    check("row-group-level", &row::GroupRow { feature_level: 8, recovered_ms: ex::AT, ..Default::default() });
+    check("row-room-keyrings", &row::RoomRow { keyrings: true, ..ex::room_row() });
+    check("row-revocation-keyrings", &row::RevocationRow { number: 5, only_keyrings: true });
+    check(
+        "row-key-pool-keyrings",
+        &row::KeyPoolRow { reads_keyrings: true, letters_until_ms: ex::AT, ..Default::default() },
+    );
+    check("row-keyring", &ex::keys::keyring_row());
+    check("row-wrap", &row::WrapRow { ciphertext: ex::hash(1) });
+    check("row-ticket", &row::TicketRow { ticket: ex::hash(2), end_sequence: 9, is_idle: true });
+    let newest = vec![row::NewestKeyring { device_id: ex::id(1), keyring_id: ex::hash(6) }];
+    check("row-writer", &row::WriterRow { newest, day: 20_000, keyrings: 2 });
+    check("access-changed-home", &log::AccessChanged { is_home: true, ..Default::default() });
+    check("keys-publish-keyrings", &log::KeysPublish { reads_keyrings: true, ..Default::default() });
+    let sealed = v1::SealedBody {
+        keyring_id: ex::hash(6),
+        ticket: ex::hash(2),
+        keeps_ticket: true,
+        in_memory: true,
+        ..Default::default()
+    };
+    check("sealed-body-keyring", &sealed);
+    check_document(&ex::keys::keyring());
 }
 
 #[test]
@@ -174,7 +203,7 @@ fn every_row() {
     check("row-member", &member);
     check("row-member-revocation", &row::MemberRow { revocation: 5, ..member });
     check("row-epoch-bump", &v1::EpochBump { epoch: 2, from_sequence: 7, user: "bob".into() });
-    check("row-revocation", &row::RevocationRow { number: 5 });
+    check("row-revocation", &row::RevocationRow { number: 5, only_keyrings: false });
     check("row-roster", &row::RosterRow { entry: Some(ex::roster_entry()) });
     check("row-producer", &ex::producer_row());
     check("row-answers", &ex::answers_row());

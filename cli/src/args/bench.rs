@@ -38,6 +38,10 @@ pub struct BenchCommon {
     #[arg(long, value_name = "SUBJECT")]
     pub room: Option<Subject>,
 
+    /// Measure encrypted rooms: this program encrypts and decrypts each message, as any other client does
+    #[arg(long)]
+    pub encrypted: bool,
+
     #[command(flatten)]
     #[allow(missing_docs)]
     pub earlier: BenchEarlier,

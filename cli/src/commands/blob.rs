@@ -15,7 +15,7 @@ use crate::args::{BlobCommand, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes};
 use crate::parse::MessagePlace;
-pub(super) use crate::parse::is_plain;
+use crate::parse::is_plain;
 use crate::reader::{self, Reader};
 use crate::session::{During, Session, bus, publisher};
 use crate::stop::interrupted;

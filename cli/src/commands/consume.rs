@@ -16,15 +16,15 @@ use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-use super::blob::is_plain;
 use super::consumer::{find, stored_rooms};
 use super::program::{self, Input};
 use super::sink::Sink;
 use crate::args::{ConsumeArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, ordinal, with_schema};
+use crate::parse::is_plain;
 use crate::reader::{self, Reader};
-use crate::session::keys_dir;
+use crate::session::bus;
 use crate::stop::Stop;
 use crate::time::human;
 use crate::waits::Waits;
@@ -44,7 +44,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         Some(subject) => drop(find(&client, &subject, &args.name).await?),
         None => drop(stored_rooms(&client, &args.rooms).await?),
     }
-    let bus = Unibus::from_client(client.clone()).keys_in(keys_dir()?);
+    let bus = bus(client.clone())?;
     let work = Arc::new(Work {
         client,
         name: args.name.clone(),

@@ -32,7 +32,7 @@ pub async fn run(command: &ConsumerCommand, global: &Global, out: Output) -> Res
         ConsumerCommand::Reset { rooms, name, to } => reset(&client, rooms, name, *to, out).await,
         ConsumerCommand::Pause { rooms, name } => pause(&client, rooms, name, true, out).await,
         ConsumerCommand::Resume { rooms, name } => pause(&client, rooms, name, false, out).await,
-        ConsumerCommand::Dead(command) => dead::run(&client, command, global, out).await,
+        ConsumerCommand::Dead(command) => dead::run(&client, command, out).await,
         ConsumerCommand::Remove { rooms, name } => remove(&client, rooms, name, out).await,
     }
 }

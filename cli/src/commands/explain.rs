@@ -1,12 +1,8 @@
 //! `explain`: the reason why a message can or cannot be read.
 
-use std::time::Duration;
-
 use serde_json::json;
-use unibus_client::e2e::{Opened, Opener, Refusal};
-use unibus_client::{Client, Item, Received, Start, SubscribeOptions};
-use unibus_proto::position::Sequence;
-use unibus_proto::subject::SubjectFilter;
+use unibus_client::Received;
+use unibus_client::e2e::{Opened, Refusal};
 
 use crate::args::{ExplainArgs, Global};
 use crate::exit::{Exit, Failure, Result};
@@ -14,46 +10,6 @@ use crate::output::Output;
 use crate::parse::MessagePlace;
 use crate::session::{During, Session, bus};
 use crate::stored;
-
-/// A message that was requested by its sequence.
-pub struct Found {
-    /// The message, opened if possible.
-    pub message: Received,
-    /// The reason why it cannot be read.
-    pub refusal: Option<Refusal>,
-}
-
-/// The message at a sequence.
-pub async fn message_at(
-    client: &Client,
-    opener: &mut Opener,
-    place: &MessagePlace,
-    step: &str,
-    patience: Duration,
-) -> Result<Found> {
-    let MessagePlace { subject, sequence } = place;
-    let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
-    let options = SubscribeOptions { until_end: true, patience: Some(patience), ..SubscribeOptions::default() };
-    let mut found = client.subscribe(&filter, Start::Sequence(Sequence(*sequence)), options).await.during(step)?;
-    let item = match found.next().await {
-        Some(item) => item.during(step)?,
-        None => return Err(Failure::local(format!("{step}: there is no such message yet"))),
-    };
-    let (item, refusal) = opener.open(item).await.during(step)?;
-    opener.finish().await.during(step)?;
-    match item {
-        Item::Message(message) if message.sequence.0 == *sequence => Ok(Found { message, refusal }),
-        Item::Roster(change) if change.sequence.0 == *sequence => Err(Failure::local(format!(
-            "{step}: this entry is a change of the room's members or settings, not a message"
-        ))
-        .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
-        _ => Err(Failure::local(format!(
-            "{step}: there is no message with this sequence number: the number belongs to a part of an uploaded file, \
-             the message has expired, or the room has not reached this number yet"
-        ))
-        .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end"))),
-    }
-}
 
 /// Runs `explain`; the number is the exit code: 0 if the message can be read.
 pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8> {

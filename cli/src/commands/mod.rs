@@ -44,8 +44,6 @@ mod verify;
 use clap_complete::generate;
 use unibus_client::in_trace;
 
-pub use range::start_at;
-
 use crate::args::{self, Cli, Command, CompletionsArgs, ManArgs};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;

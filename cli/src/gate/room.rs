@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use serde_json::Value;
 use unibus_client::e2e::Opened;
-use unibus_client::{Client, Error, ErrorCode, Reader, Received, Start, Unibus};
-use unibus_proto::id::RoomId;
+use unibus_client::{Client, Error, ErrorCode, Jobs, Reader, Start, Unibus};
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::Subject;
 
-use super::entry::{Entry, describe};
+use super::entry::Entry;
 use super::keys::{Keys, LongKeys};
 use super::tail::Tail;
 use super::writer::Writers;
@@ -56,6 +54,8 @@ pub struct Room {
     pub(super) patience: Duration,
     reader: Reader,
     pub(super) writers: Mutex<Writers>,
+    /// The workers of earlier requests, which have the room's keys and members loaded.
+    pub(super) workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's memory of keys; `None` if only nodes remember them.
     pub(super) keys: Option<Keys>,
     pub(super) long_keys: LongKeys,
@@ -114,6 +114,7 @@ impl Rooms {
             patience: self.patience,
             reader: self.bus.reader().during(&step)?,
             writers: Mutex::default(),
+            workers: Mutex::default(),
             keys: self.keys.clone(),
             long_keys: LongKeys::default(),
             tail: tokio::sync::Mutex::default(),
@@ -165,11 +166,5 @@ impl Room {
             left == 0
         });
         Ok(found.await.during(format!("read {}", self.subject))?.map_or(0, |seen| seen.sequence.0))
-    }
-
-    /// The JSON form of a message, and its body; `None` while it cannot be opened.
-    pub(super) async fn read(&self, message: Received) -> std::result::Result<Option<(Value, Bytes)>, Error> {
-        let readable = self.reader.open(vec![message]).await?.pop().filter(|opened| opened.refusal.is_none());
-        Ok(readable.map(|opened| (describe(&opened.message, None), opened.message.body)))
     }
 }

@@ -2,18 +2,16 @@
 //!
 //! Consumers belong to the gate's user: every token that may read the room shares them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::http::HeaderMap;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{Job, JobOutcome, Jobs, Message, Start, Unibus};
-use unibus_proto::id::{ConsumerName, RoomId};
-use unibus_proto::limits::{BODY_BYTES_MAX, UNACKED_MAX};
+use unibus_client::{Job, JobOutcome, Jobs, Message, Start};
+use unibus_proto::id::ConsumerName;
+use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
@@ -26,7 +24,7 @@ use super::request::{Options, subject};
 use super::room::Room;
 use super::routes::{Answered, object};
 use crate::parse::{self, StartAt};
-use crate::session::{During, keys_dir};
+use crate::session::During;
 
 /// The longest wait for a message, or for an answer.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -34,29 +32,19 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const ASK_WAIT: Duration = Duration::from_secs(10);
 /// Largest list of results, in bytes.
 const SETTLED_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of workers that are kept between requests.
-const WORKERS_MAX: usize = 1_000;
-
-/// The workers of earlier requests, which have the keys and members of their rooms loaded.
-static WORKERS: Mutex<BTreeMap<(RoomId, ConsumerName), Jobs>> = Mutex::new(BTreeMap::new());
-
-/// The bus through which the gate takes jobs from a room.
-pub(super) fn bus(room: &Room) -> crate::exit::Result<Unibus> {
-    Ok(Unibus::from_client(room.client.clone()).keys_in(keys_dir()?))
-}
 
 /// The jobs of a consumer.
 fn jobs(room: &Room, name: ConsumerName) -> crate::exit::Result<Jobs> {
-    let key = (room.id, name);
-    let mut workers = WORKERS.lock();
-    if let Some(jobs) = workers.get(&key) {
+    let mut workers = room.workers.lock();
+    if let Some(jobs) = workers.get(&name) {
         return Ok(jobs.clone());
     }
-    let jobs = bus(room)?.worker(room.subject.as_str(), key.1.as_str()).in_room(room.id).jobs()?;
-    if workers.len() >= WORKERS_MAX {
+    let jobs = room.bus.worker(room.subject.as_str(), name.as_str()).in_room(room.id).jobs()?;
+    // More names than a user can have consumers are typing errors or removed ones.
+    if workers.len() >= CONSUMERS_PER_USER_MAX {
         workers.pop_first();
     }
-    workers.insert(key, jobs.clone());
+    workers.insert(name, jobs.clone());
     Ok(jobs)
 }
 
@@ -79,11 +67,7 @@ pub async fn put(
     options.finish("from")?;
     let room = gate.rooms.get(&room).await?;
     let moves = matches!(from, Some(StartAt::Sequence(_)));
-    let start = from.map(|from| match from {
-        StartAt::Earliest => Start::Earliest,
-        StartAt::Latest => Start::Latest,
-        StartAt::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
-    });
+    let start = from.map(Start::from);
     let put = room.client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
     let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
     Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created })))
@@ -170,8 +154,7 @@ pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reques
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
     let found = gate.rooms.get(&room).await?;
     let step = format!("ask {room}");
-    let mut requester = found.client.requester(&room, &keys_dir()?).await.during(&step)?;
-    let reply = requester.request(Message::new(held.bytes.clone()), wait).await.during(&step)?;
+    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await.during(&step)?;
     let mut value: Value = describe(&reply.message, None);
     value["failed"] = reply.failed.into();
     Ok(object("reply", value))

@@ -15,7 +15,7 @@ use unibus_proto::v1::ConsumerSettings;
 use crate::envelope::{Envelope, INBOX, Place};
 use crate::exit::{Failure, Result};
 use crate::gate::entry::describe;
-use crate::session::{During, keys_dir};
+use crate::session::{During, bus};
 
 /// Messages that are fetched at a time.
 const TOGETHER: u32 = 16;
@@ -118,7 +118,7 @@ impl Inbox {
     pub fn new(client: Client) -> Result<Self> {
         Ok(Self {
             room: Place::In.of_user(&client.identity().handle),
-            bus: Unibus::from_client(client).keys_in(keys_dir()?),
+            bus: bus(client)?,
             jobs: OnceCell::new(),
             turn: tokio::sync::Mutex::default(),
             state: Mutex::default(),
@@ -219,9 +219,6 @@ impl Inbox {
         self.state().held.remove(&place);
         Ok(())
     }
-
-    /// Does nothing, because the SDK extends the leases of the messages.
-    pub async fn beat(&self) {}
 
     /// Returns unfinished messages. A delivery counts only if the model has seen the message.
     pub async fn leave(&self) {

@@ -66,7 +66,6 @@ pub async fn serve(files: Option<PathBuf>, global: &Global, out: Output) -> Resu
         })
     });
     let tools = Arc::new(Tools::new(client, files, global.timeout)?);
-    let beating = tokio::spawn(tools.clone().beat());
     let stop = Stop::listen();
     let served =
         Server { tools: tools.clone(), out, free: Arc::new(Semaphore::new(CALLS_MAX)), running: BTreeMap::new() };
@@ -74,7 +73,6 @@ pub async fn serve(files: Option<PathBuf>, global: &Global, out: Output) -> Resu
         ended = served.run() => ended,
         () = stop.wanted() => Ok(()),
     };
-    beating.abort();
     if let Some(listening) = listening {
         listening.abort();
     }

@@ -196,11 +196,6 @@ impl Tools {
         Ok(Self { bus, rooms, inbox, folder: Folder::new(files), patience })
     }
 
-    /// Keeps messages with the model while the program runs.
-    pub async fn beat(self: Arc<Self>) {
-        self.inbox.beat().await;
-    }
-
     /// Returns unfinished messages.
     pub async fn leave(&self) {
         drop(tokio::time::timeout(self.patience.min(Duration::from_secs(5)), self.inbox.leave()).await);

@@ -18,12 +18,25 @@ fn outgoing() -> OutgoingMail {
 pub fn commands() -> Vec<Command> {
     let (one_time_keys, fallback_key) = (vec![signed()], Some(signed()));
     vec![
-        Command::KeysPublish(log::KeysPublish { device: Some(device()), one_time_keys, fallback_key, replace: true }),
+        Command::KeysPublish(log::KeysPublish {
+            device: Some(device()),
+            one_time_keys,
+            fallback_key,
+            replace: true,
+            reads_keyrings: false,
+        }),
         Command::KeysClaim(log::KeysClaim { request_id: id(2), claimant: Some(device()), devices: vec![device()] }),
         Command::MailSend(log::MailSend { request_id: id(3), from: Some(device()), mail: vec![outgoing()] }),
         Command::MailTaken(log::MailTaken { device: Some(device()), up_to: 4 }),
         Command::BackupBegin(log::BackupBegin { backup: Some(signed()) }),
         Command::BackupPut(log::BackupPut { user: "bob".into(), version: 2, keys: vec![backed_up_key()] }),
+        Command::KeyringPut(PutKeyringRequest {
+            keyring: Some(signed()),
+            actor: Some(actor()),
+            wraps: vec![wrap()],
+            has_more: true,
+        }),
+        Command::WrapsAdd(log::WrapsAdd { room_id: id(2), giver: Some(device()), wraps: vec![wrap()] }),
     ]
 }
 
@@ -59,9 +72,34 @@ pub fn backup_row() -> row::KeyBackupRow {
 }
 
 pub fn backed_up_key() -> BackedUpKey {
-    BackedUpKey { session_id: hash(4), first_index: 7, sealed: Bytes::from_static(b"sealed") }
+    BackedUpKey { session_id: hash(4), first_index: 7, sealed: Bytes::from_static(b"sealed"), is_keyring: false }
 }
 
 pub fn letter() -> Mail {
     Mail { sequence: 5, from: Some(device()), kind: 1, ciphertext: Bytes::from_static(b"sealed"), time_ms: AT }
+}
+
+fn actor() -> ActorProof {
+    ActorProof { user_key: hash(3), bundle: Some(signed()) }
+}
+
+fn wrap() -> Wrap {
+    Wrap { keyring_id: hash(6), to: Some(device()), ciphertext: Bytes::from_static(b"wrapped") }
+}
+
+pub fn keyring() -> Keyring {
+    let terms = KeyringTerms {
+        room_id: id(2),
+        user: "bob".into(),
+        device_id: id(1),
+        epoch: 3,
+        roster_hash: hash(4),
+        recovered_ms: AT,
+        audience_hash: hash(5),
+    };
+    Keyring { terms: Some(terms), check: hash(7) }
+}
+
+pub fn keyring_row() -> row::KeyringRow {
+    row::KeyringRow { keyring: Some(signed()), actor: Some(actor()), is_complete: true, end_sequence: 9, is_idle: true }
 }

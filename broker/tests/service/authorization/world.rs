@@ -148,9 +148,30 @@ impl World {
             "ClusterService" | "BackupService" => cluster_request(method),
             "EnrollmentService" => enrollment_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
+            "KeyringService" => self.keyring_request(method, object),
             _ => panic!("{rpc}: no request is known for it"),
         };
         bytes.into()
+    }
+
+    fn keyring_request(&self, method: &str, object: &str) -> Vec<u8> {
+        let room = Some(by_subject(&self.room(object).subject));
+        match method {
+            "GetAudience" => GetAudienceRequest { room, ..Default::default() }.encode_to_vec(),
+            "GetKeyring" => GetKeyringRequest { room, keyring_id: unique(32), ..Default::default() }.encode_to_vec(),
+            "ListKeyrings" => ListKeyringsRequest { room, ..Default::default() }.encode_to_vec(),
+            "AddWraps" => AddWrapsRequest { room, wraps: vec![] }.encode_to_vec(),
+            // A well-signed keyring of somebody else.
+            "PutKeyring" => {
+                let victim = &self.callers["victim"].identity;
+                let DeviceName { user, device_id } = victim.device_name();
+                let terms = KeyringTerms { room_id: unique(16), user, device_id, ..Default::default() };
+                let keyring = Some(signed(victim, &Keyring { terms: Some(terms), check: unique(32) }));
+                PutKeyringRequest { keyring, actor: Some(victim.actor_proof(CLUSTER)), ..Default::default() }
+                    .encode_to_vec()
+            }
+            _ => panic!("{method}: no request is known for it"),
+        }
     }
 
     fn identity_request(&self, method: &str, caller: &str, object: &str) -> Vec<u8> {

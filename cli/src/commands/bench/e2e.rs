@@ -43,7 +43,7 @@ pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()
     let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.run.common, 1).await?;
     let (leader, others) = places(&client, &rooms.subjects[0]).await?;
-    let readers = Readers::open(global, &rooms.filter, &others, args.subscribers).await?;
+    let readers = Readers::open(global, &rooms, &others, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
     let plan = Plan::new(args.size, 1, args.run.time.warmup, args.run.time.duration).stamped();
     let plan = Arc::new(plan);

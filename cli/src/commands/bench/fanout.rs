@@ -41,7 +41,7 @@ struct Found {
 pub async fn run(args: &BenchFanoutArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.run.common, args.rooms).await?;
-    let readers = Readers::open(global, &rooms.filter, &nodes(&client).await?, args.subscribers).await?;
+    let readers = Readers::open(global, &rooms, &nodes(&client).await?, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
     let crowd = Crowd { ahead: args.ahead, received: readers.received.clone() };
     let plan = Plan::new(args.size, args.in_flight, args.run.time.warmup, args.run.time.duration).with(crowd);

@@ -12,8 +12,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use unibus_client::{Publisher, Receipt};
 
+use super::ends::{Answer, Sender};
 use super::measure::Measured;
 use crate::args::STAMP_BYTES;
 use crate::exit::{Failure, Result};
@@ -159,7 +159,7 @@ impl Plan {
 }
 
 /// Runs the publishers until the plan ends and all answers have arrived.
-pub async fn run(publishers: Vec<Publisher>, rate: Option<NonZeroU32>, plan: &Arc<Plan>) -> Result<Measured> {
+pub async fn run(publishers: Vec<Sender>, rate: Option<NonZeroU32>, plan: &Arc<Plan>) -> Result<Measured> {
     let mut tasks = JoinSet::new();
     let count = publishers.len();
     for (place, publisher) in (0..).zip(publishers) {
@@ -180,9 +180,9 @@ pub async fn run(publishers: Vec<Publisher>, rate: Option<NonZeroU32>, plan: &Ar
 
 /// Runs one publisher as a closed loop: keeps its messages in flight until the plan ends, then collects the last
 /// answers.
-async fn as_answers_come(publisher: Publisher, plan: Arc<Plan>) -> Result<Measured> {
+async fn as_answers_come(publisher: Sender, plan: Arc<Plan>) -> Result<Measured> {
     let mut measured = Measured::new()?;
-    let mut waiting: VecDeque<(Instant, Receipt)> = VecDeque::with_capacity(plan.in_flight);
+    let mut waiting: VecDeque<(Instant, Answer)> = VecDeque::with_capacity(plan.in_flight);
     loop {
         let mut held = false;
         while waiting.len() < plan.in_flight {
@@ -216,7 +216,7 @@ fn in_turn(place: u64, count: usize, rate: NonZeroU32) -> impl Iterator<Item = D
 /// is due, as tokio's timers have a resolution of a millisecond; the future collects the answers.
 fn as_due(
     due: impl Iterator<Item = Duration> + Send + 'static,
-    publisher: Publisher,
+    publisher: Sender,
     plan: Arc<Plan>,
 ) -> Result<impl Future<Output = Result<Measured>>> {
     // Bounded by the window of the publisher.

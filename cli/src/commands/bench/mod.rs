@@ -2,6 +2,7 @@
 
 mod compare;
 mod e2e;
+mod ends;
 mod fanout;
 mod gate;
 mod load;
@@ -18,9 +19,9 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
-use unibus_client::{Client, Publisher};
+use unibus_client::Client;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::NodeEndpoint;
+use unibus_proto::v1::{NodeEndpoint, RoomPolicy};
 use unibus_proto::version::{VERSION, is_unoptimised};
 
 use super::own_rooms::bench_policy;
@@ -30,6 +31,7 @@ use crate::output::{Output, thousands};
 use crate::session::{During, Session};
 use crate::stop::interrupted;
 use crate::time::now_ms;
+use ends::Sender;
 use load::Plan;
 use measure::Measured;
 
@@ -68,17 +70,19 @@ async fn connect(global: &Global, out: Output) -> Result<Client> {
 struct Rooms {
     subjects: Vec<Subject>,
     filter: SubjectFilter,
+    is_encrypted: bool,
 }
 
 impl Rooms {
     /// The given room, or new ones.
     async fn prepare(client: &Client, common: &BenchCommon, count: u32) -> Result<Self> {
         let name = format!("bench.{:x}", now_ms());
+        let is_encrypted = common.encrypted;
         let filter = |text: &str| -> Result<SubjectFilter> {
             text.parse().map_err(|error| Failure::local(format!("bench, filter {text}: {error}")))
         };
         if let Some(room) = &common.room {
-            return Ok(Self { filter: filter(room.as_str())?, subjects: vec![room.clone()] });
+            return Ok(Self { filter: filter(room.as_str())?, subjects: vec![room.clone()], is_encrypted });
         }
         let names = match count {
             1 => vec![name.clone()],
@@ -87,15 +91,18 @@ impl Rooms {
         let mut subjects = Vec::new();
         for name in names {
             let subject: Subject = name.parse().expect("words and hexadecimal digits are a subject");
-            client.create_room(&subject, bench_policy()).await.during(format!("bench, create room {subject}"))?;
+            client
+                .create_room(&subject, RoomPolicy { encrypt: is_encrypted, ..bench_policy() })
+                .await
+                .during(format!("bench, create room {subject}"))?;
             subjects.push(subject);
         }
         let filter = filter(&if count == 1 { name } else { format!("{name}.>") })?;
-        Ok(Self { subjects, filter })
+        Ok(Self { subjects, filter, is_encrypted })
     }
 
     /// Publishers, distributed over the rooms in turn.
-    async fn publishers(&self, client: &Client, count: u32) -> Result<Vec<Publisher>> {
+    async fn publishers(&self, client: &Client, count: u32) -> Result<Vec<Sender>> {
         if self.subjects.len() > count as usize {
             let found = self.subjects.len();
             return Err(Failure::usage(format!(
@@ -105,23 +112,30 @@ impl Rooms {
         }
         for room in &self.subjects {
             let found = client.room(room).await.during(format!("bench, room {room}"))?;
-            if found.policy.is_some_and(|policy| policy.encrypt) {
-                let why = "found an encrypted room, expected a plaintext room; `unibusctl bench seal` measures \
-                           encrypted rooms";
+            if found.policy.is_some_and(|policy| policy.encrypt) != self.is_encrypted {
+                let why = match self.is_encrypted {
+                    false => "found an encrypted room, expected a plaintext room; add --encrypted to measure it",
+                    true => "found a plaintext room, expected an encrypted room; leave out --encrypted to measure it",
+                };
                 return Err(Failure::usage(format!("bench, room {room}: {why}")));
             }
         }
         let mut publishers = Vec::new();
         for room in self.subjects.iter().cycle().take(count as usize) {
-            publishers.push(client.publisher(room).open().await.during(format!("bench, publisher for {room}"))?);
+            publishers.push(
+                Sender::open(client, room, self.is_encrypted)
+                    .await
+                    .map_err(|failure| failure.during(format!("bench, publisher for {room}")))?,
+            );
         }
         Ok(publishers)
     }
 
     fn describe(&self) -> String {
+        let kind = if self.is_encrypted { "encrypted " } else { "" };
         match &self.subjects[..] {
-            [one] => format!("room {one}"),
-            more => format!("rooms {} ({})", self.filter, more.len()),
+            [one] => format!("{kind}room {one}"),
+            more => format!("{kind}rooms {} ({})", self.filter, more.len()),
         }
     }
 }

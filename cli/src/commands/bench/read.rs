@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use unibus_client::{Client, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+use unibus_client::{Client, Item, Received, Start, SubscribeOptions};
 use unibus_proto::limits::CONNECTIONS_PER_USER_MAX;
-use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::NodeEndpoint;
 
+use super::Rooms;
+use super::ends::Receiver;
 use crate::args::Global;
 use crate::exit::{Failure, Result};
 use crate::session::{During, Session};
@@ -44,7 +45,7 @@ fn deal<C: Clone, N>(nodes: &[N], count: u32, connect: impl Fn(&N) -> Result<C>)
 
 /// Subscribers at given nodes.
 pub struct Readers {
-    subscriptions: Vec<Subscription<TokioPlatform>>,
+    subscriptions: Vec<Receiver>,
     /// Messages that each has received.
     pub received: Vec<Arc<AtomicU64>>,
     /// The nodes at which they read, for people.
@@ -66,12 +67,16 @@ pub struct Reading<N> {
 
 impl Readers {
     /// Opens `count` subscribers at the nodes in turn; they read messages that are stored from now on.
-    pub async fn open(global: &Global, filter: &SubjectFilter, nodes: &[NodeEndpoint], count: u32) -> Result<Self> {
+    pub async fn open(global: &Global, rooms: &Rooms, nodes: &[NodeEndpoint], count: u32) -> Result<Self> {
         let mut subscriptions = Vec::new();
         for (n, (client, node)) in clients(global, nodes, count)?.into_iter().enumerate() {
             let step = format!("bench, subscriber {} on {}", n + 1, node.name);
             let options = SubscribeOptions::default();
-            subscriptions.push(client.subscribe(filter, Start::Latest, options).await.during(step)?);
+            subscriptions.push(
+                Receiver::open(client, &rooms.filter, Start::Latest, options, rooms.is_encrypted)
+                    .await
+                    .map_err(|failure| failure.during(step))?,
+            );
         }
         let received = subscriptions.iter().map(|_| Arc::default()).collect();
         Ok(Self { subscriptions, received, places: names(nodes, count) })
@@ -104,7 +109,7 @@ impl<N: Note> Reading<N> {
 }
 
 async fn read<N: Note>(
-    mut subscription: Subscription<TokioPlatform>,
+    mut subscription: Receiver,
     received: Arc<AtomicU64>,
     mut expected: watch::Receiver<u64>,
     mut note: N,

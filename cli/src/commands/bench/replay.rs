@@ -9,6 +9,7 @@ use unibus_client::{Client, Item, Start, SubscribeOptions};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::NodeEndpoint;
 
+use super::ends::Receiver;
 use super::load::{self, Plan};
 use super::read::{clients, names};
 use super::report::{Report, volume};
@@ -47,7 +48,7 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
     let _bar = super::show_count("read", move || ("reading", shown.load(Ordering::Relaxed)), out);
     let mut tasks = JoinSet::new();
     for (client, _) in clients(global, &nodes, args.subscribers)? {
-        tasks.spawn(Box::pin(replay(client, rooms.filter.clone(), seen.clone())));
+        tasks.spawn(Box::pin(replay(client, rooms.filter.clone(), rooms.is_encrypted, seen.clone())));
     }
     let mut total = Read::default();
     let all = async {
@@ -96,12 +97,14 @@ fn judge(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
     (read != expected).then(|| Failure::local(message))
 }
 
-async fn replay(client: Client, filter: SubjectFilter, seen: Arc<AtomicU64>) -> Result<Read> {
+async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen: Arc<AtomicU64>) -> Result<Read> {
     // Connecting and signing in are not measured.
     client.who_am_i().await.during("bench, sign in")?;
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
     let begun = Instant::now();
-    let mut subscription = client.subscribe(&filter, Start::Earliest, options).await.during("bench, subscriber")?;
+    let mut subscription = Receiver::open(client, &filter, Start::Earliest, options, is_encrypted)
+        .await
+        .map_err(|failure| failure.during("bench, subscriber"))?;
     let mut read = Read::default();
     while let Some(first) = subscription.next().await {
         let mut next = Some(first);

@@ -12,11 +12,11 @@ use crate::args::{DeadCommand, Global};
 use crate::commands::sink::Sink;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
-use crate::session::{During, keys_dir};
+use crate::session::{During, bus};
 use crate::time::rfc3339;
 
 /// Runs a command of `consumer dead`.
-pub async fn run(client: &Client, command: &DeadCommand, _global: &Global, out: Output) -> Result<()> {
+pub async fn run(client: &Client, command: &DeadCommand, out: Output) -> Result<()> {
     match command {
         DeadCommand::List { rooms, name } => list(client, rooms, name, out).await,
         DeadCommand::Show { subject, name, sequence } => show(client, subject, name, *sequence, out).await,
@@ -38,7 +38,7 @@ pub async fn run(client: &Client, command: &DeadCommand, _global: &Global, out: 
 
 /// The dead letters of a consumer.
 pub(super) fn letters(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<DeadLetters> {
-    let bus = Unibus::from_client(client.clone()).keys_in(keys_dir()?);
+    let bus = bus(client.clone())?;
     Ok(bus.dead_letters(subject.as_str(), name.as_str())?)
 }
 

@@ -245,7 +245,7 @@ impl Flow {
             let headers = self.headers.iter();
             headers.fold(Message::new(body), |message, (name, value)| message.header(name, value))
         };
-        let receipts = match self.publisher.enqueue(bodies.into_iter().map(message).collect()).await {
+        let receipts = match self.publisher.submit(bodies.into_iter().map(message).collect()).await {
             Ok(receipts) => receipts,
             Err(error) => {
                 // Some of several messages that were sealed together may be stored.

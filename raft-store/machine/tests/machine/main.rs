@@ -8,6 +8,7 @@ mod batch;
 mod check;
 mod consumers;
 mod doubt;
+mod keyrings;
 mod keys;
 mod publish;
 mod random;

@@ -1,0 +1,317 @@
+//! Keyrings: a stored message has its keys, and keys go once nothing needs them.
+
+use bytes::Bytes;
+use prost::Message;
+use unibus_machine::KEYRINGS_LEVEL;
+use unibus_proto::id::DeviceId;
+use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::reply::Reply;
+use unibus_proto::log::*;
+use unibus_proto::v1::*;
+
+use crate::common::{CLUSTER, Log, PLAIN, Person, derive, publish, room_id, short};
+
+const ROOM: &str = "ops.jobs";
+const HOUR_MS: u64 = 3_600_000;
+
+/// A room of Alice, with Bob as a member.
+struct Scene {
+    log: Log,
+    alice: Person,
+    bob: Person,
+    number: u64,
+}
+
+fn name(person: &Person) -> Option<DeviceName> {
+    Some(DeviceName { user: person.handle.to_string(), device_id: person.device().to_bytes() })
+}
+
+fn wrap(keyring: [u8; 32], to: &Person, text: &'static str) -> Wrap {
+    Wrap { keyring_id: keyring.to_vec().into(), to: name(to), ciphertext: text.into() }
+}
+
+/// A message of a session, with its ticket or without.
+fn sealed(keyring: [u8; 32], session: u8, ticket: &'static str) -> SealedBody {
+    SealedBody {
+        session_id: vec![session; 32].into(),
+        ciphertext: "?".into(),
+        keyring_id: keyring.to_vec().into(),
+        ticket: ticket.into(),
+        in_memory: true,
+        ..SealedBody::default()
+    }
+}
+
+impl Scene {
+    fn new() -> Self {
+        Self::at_level(true)
+    }
+
+    fn at_level(knows_keyrings: bool) -> Self {
+        let alice = Person::new("alice");
+        let bob = Person::new("bob");
+        let mut log = Log::with_devices(&[&alice, &bob]);
+        if knows_keyrings {
+            log.answer(Command::FeatureLevel(FeatureLevel { level: KEYRINGS_LEVEL }));
+        }
+        let event =
+            RosterEvent { keyrings: Some(true), ..alice.create_event(ROOM, RoomPolicy { encrypt: true, ..PLAIN }) };
+        log.answer(Command::RoomCreate(RoomCreate {
+            event: Some(alice.sign(&event)),
+            actor: Some(alice.proof()),
+            until_acked: true,
+        }));
+        log.add_member(&alice, ROOM, &bob, RoomRole::Member);
+        Self { log, alice, bob, number: 0 }
+    }
+
+    /// A keyring for the room as it is now, with a wrap for Bob.
+    fn keyring(&self, writer: &Person, audience: &str) -> ([u8; 32], PutKeyringRequest) {
+        let room = self.log.machine.room(room_id(ROOM)).unwrap();
+        let terms = KeyringTerms {
+            room_id: room_id(ROOM).to_bytes(),
+            user: writer.handle.to_string(),
+            device_id: writer.device().to_bytes(),
+            epoch: room.epoch,
+            roster_hash: room.roster_hash,
+            recovered_ms: self.log.machine.group_row().recovered_ms,
+            audience_hash: derive::<32>(audience).to_vec().into(),
+        };
+        let signed =
+            Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&writer.device_key]);
+        let id = signed.payload_hash();
+        let wraps = vec![wrap(id, &self.bob, "good")];
+        (id, PutKeyringRequest { keyring: Some(signed), actor: Some(writer.proof()), wraps, has_more: false })
+    }
+
+    /// Stores a keyring of Alice.
+    fn put(&mut self) -> [u8; 32] {
+        let (id, put) = self.keyring(&self.alice, "all");
+        assert_eq!(self.log.answer(Command::KeyringPut(put)), Reply::Done(Done {}));
+        id
+    }
+
+    /// Publishes as Alice, and returns `stored` or the code of the refusal.
+    fn say(&mut self, sealed: SealedBody) -> String {
+        self.number += 1;
+        let message = OutgoingMessage { body: sealed.encode_to_vec().into(), ..OutgoingMessage::default() };
+        let group = PublishGroup { messages: vec![message], ..self.alice.group(ROOM, "p", self.number, &[]) };
+        short(&self.log.publish(group))[0].split(' ').nth(1).unwrap().into()
+    }
+
+    fn wraps(&self, keyring: [u8; 32], reader: DeviceId) -> Option<Vec<Bytes>> {
+        Some(self.log.machine.keyring(room_id(ROOM), &keyring, &[reader])?.wraps)
+    }
+
+    fn has_ticket(&self, keyring: [u8; 32], session: u8) -> bool {
+        self.log.machine.ticket(room_id(ROOM), &keyring, &[session; 32]).is_some()
+    }
+
+    fn wait_hours(&mut self, hours: u64) {
+        for _ in 0..hours {
+            self.log.at_ms += HOUR_MS;
+            while self.log.machine.next_deadline().is_some_and(|due| due <= self.log.at_ms) {
+                self.log.answer(Command::Tick(Tick::default()));
+            }
+        }
+    }
+
+    fn purge(&mut self) {
+        let purge = RoomPurge { room_id: room_id(ROOM).to_bytes(), user: "alice".into(), before_sequence: u64::MAX };
+        self.log.answer(Command::RoomPurge(purge));
+    }
+
+    /// Number of rows of keyrings, wraps, tickets, writers and their deadlines.
+    fn key_rows(&self) -> usize {
+        self.log.machine.rows().iter().filter(|(key, _)| (39..=44).contains(&key[0])).count()
+    }
+}
+
+#[test]
+fn a_message_is_stored_only_with_its_keyring_and_its_ticket() {
+    let mut scene = Scene::new();
+    let (id, put) = scene.keyring(&scene.alice, "all");
+    assert_eq!(scene.say(sealed(id, 1, "ticket")), "EPOCH_STALE", "the keyring is not stored");
+    scene.log.answer(Command::KeyringPut(PutKeyringRequest { has_more: true, ..put.clone() }));
+    assert_eq!(scene.say(sealed(id, 1, "ticket")), "EPOCH_STALE", "some wraps are missing");
+    scene.log.answer(Command::KeyringPut(put));
+
+    assert_eq!(scene.say(sealed(id, 1, "ticket")), "stored");
+    assert_eq!(scene.say(sealed(id, 1, "")), "EPOCH_STALE", "nobody asked to keep the ticket");
+    assert_eq!(scene.say(SealedBody { keeps_ticket: true, ..sealed(id, 1, "ticket") }), "stored");
+    assert_eq!(scene.say(sealed(id, 1, "")), "stored");
+    assert_eq!(scene.say(sealed(id, 2, "")), "EPOCH_STALE", "another session");
+    assert_eq!(
+        scene.log.machine.last_sealed(room_id(ROOM), scene.alice.device()),
+        None,
+        "sessions in memory do not count"
+    );
+}
+
+#[test]
+fn nobody_writes_under_the_keyring_of_another_device() {
+    let mut scene = Scene::new();
+    let (bobs, put) = scene.keyring(&scene.bob, "all");
+    scene.log.answer(Command::KeyringPut(put));
+    assert_eq!(scene.say(sealed(bobs, 1, "ticket")), "EPOCH_STALE");
+
+    let (_, strangers) = scene.keyring(&Person::new("mallory"), "all");
+    assert_eq!(scene.log.refused(Command::KeyringPut(strangers)).code, "ROOM_NOT_FOUND");
+    let (_, hers) = scene.keyring(&scene.alice, "all");
+    let forged = PutKeyringRequest { actor: Some(scene.bob.proof()), ..hers };
+    assert_eq!(scene.log.refused(Command::KeyringPut(forged)).code, "INVALID");
+}
+
+#[test]
+fn a_new_member_and_a_restore_each_end_a_keyring() {
+    let mut scene = Scene::new();
+    let (first, late) = scene.keyring(&scene.alice, "all");
+    scene.put();
+    scene.log.add_member(&scene.alice, ROOM, &Person::new("carol"), RoomRole::Reader);
+    assert_eq!(scene.say(sealed(first, 1, "ticket")), "EPOCH_STALE", "Carol could not read it");
+    assert_eq!(scene.log.refused(Command::KeyringPut(late)).code, "EPOCH_STALE");
+
+    let second = scene.put();
+    assert_eq!(scene.say(sealed(second, 2, "ticket")), "stored");
+    scene.log.answer(Command::Recovery(Recovery { node_id: 1, nodes: vec![] }));
+    assert_eq!(scene.say(sealed(second, 2, "ticket")), "EPOCH_STALE");
+    assert_ne!(scene.put(), second);
+}
+
+#[test]
+fn a_giver_replaces_only_its_own_wraps_and_gives_only_to_members() {
+    let mut scene = Scene::new();
+    let id = scene.put();
+    let mallory = Person::new("mallory");
+    for text in ["garbage", "more garbage"] {
+        let wraps = vec![wrap(id, &scene.bob, text), wrap(id, &mallory, text), wrap([9; 32], &scene.bob, text)];
+        scene.log.answer(Command::WrapsAdd(WrapsAdd {
+            room_id: room_id(ROOM).to_bytes(),
+            giver: name(&scene.bob),
+            wraps,
+        }));
+    }
+
+    let mut found = scene.wraps(id, scene.bob.device()).unwrap();
+    found.sort();
+    assert_eq!(found, ["good", "more garbage"]);
+    assert_eq!(scene.wraps(id, mallory.device()), Some(vec![]));
+    let add = WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver: name(&mallory), wraps: vec![] };
+    assert_eq!(scene.log.refused(Command::WrapsAdd(add)).code, "ROOM_NOT_FOUND");
+}
+
+#[test]
+fn keys_stay_as_long_as_their_messages_and_the_current_keyring_longer() {
+    let mut scene = Scene::new();
+    let old = scene.put();
+    scene.say(SealedBody { keeps_ticket: true, ..sealed(old, 1, "ticket") });
+    scene.log.add_member(&scene.alice, ROOM, &Person::new("carol"), RoomRole::Reader);
+    let current = scene.put();
+    scene.say(SealedBody { keeps_ticket: true, ..sealed(current, 2, "ticket") });
+
+    scene.wait_hours(100);
+    assert!(scene.wraps(old, scene.bob.device()).is_some() && scene.has_ticket(old, 1) && scene.has_ticket(current, 2));
+    scene.purge();
+    scene.wait_hours(26);
+    assert_eq!(scene.wraps(old, scene.bob.device()), None);
+    assert!(!scene.has_ticket(old, 1) && !scene.has_ticket(current, 2));
+    assert_eq!(scene.wraps(current, scene.bob.device()).unwrap(), ["good"]);
+
+    scene.log.roster(&scene.alice, ROOM, |event| event.set_op(RosterOp::Close));
+    scene.wait_hours(26);
+    assert_eq!(scene.key_rows(), 0);
+}
+
+#[test]
+fn a_running_writer_keeps_its_ticket_in_a_room_that_keeps_nothing() {
+    let mut scene = Scene::new();
+    let id = scene.put();
+    scene.say(SealedBody { keeps_ticket: true, ..sealed(id, 1, "ticket") });
+    for hour in 0..6 {
+        scene.purge();
+        scene.wait_hours(1);
+        assert_eq!(scene.say(sealed(id, 1, "")), "stored", "after {hour} hours");
+    }
+}
+
+#[test]
+fn short_lived_publishers_leave_no_key_rows() {
+    let mut scene = Scene::new();
+    let id = scene.put();
+    let before = scene.key_rows();
+
+    let message = |run: u32| {
+        let session_id = derive::<32>(&run.to_string()).to_vec().into();
+        let body = SealedBody { session_id, ..sealed(id, 0, "ticket") }.encode_to_vec().into();
+        OutgoingMessage { body, ..OutgoingMessage::default() }
+    };
+    let group = |batch: u32| PublishGroup {
+        messages: (batch * 250..(batch + 1) * 250).map(message).collect(),
+        ..scene.alice.group(ROOM, "p", u64::from(batch) * 250 + 1, &[])
+    };
+    scene.log.answer(publish((0..400).map(group).collect()));
+
+    assert_eq!(scene.log.machine.room(room_id(ROOM)).unwrap().next_sequence, 100_002);
+    assert_eq!(scene.key_rows(), before);
+}
+
+#[test]
+fn a_user_has_a_daily_quota_of_keyrings() {
+    let mut scene = Scene::new();
+    let first = scene.put();
+    let place = unibus_machine::key::Key::Writer(room_id(ROOM), "alice").encode();
+    let rows = scene.log.machine.rows_mut();
+    let writer = unibus_proto::row::WriterRow::decode(unibus_machine::Rows::get(rows, &place).unwrap()).unwrap();
+    let full = unibus_proto::row::WriterRow { keyrings: KEYRINGS_PER_DAY_MAX, ..writer };
+    unibus_machine::Rows::put(rows, place, full.encode_to_vec().into());
+
+    let (_, another) = scene.keyring(&scene.alice, "others");
+    assert_eq!(scene.log.refused(Command::KeyringPut(another.clone())).code, "QUOTA_EXCEEDED");
+    assert_eq!(scene.put(), first, "storing a keyring again is free");
+    scene.log.at_ms += 24 * HOUR_MS;
+    assert_eq!(scene.log.answer(Command::KeyringPut(another)), Reply::Done(Done {}));
+}
+
+#[test]
+fn a_device_gets_letters_until_it_has_run_only_new_clients_for_a_month() {
+    let mut scene = Scene::new();
+    let bob = scene.bob.handle.clone();
+    let sign_in = |scene: &mut Scene, reads_keyrings| {
+        scene.log.answer(Command::KeysPublish(KeysPublish {
+            device: name(&scene.bob),
+            reads_keyrings,
+            ..Default::default()
+        }));
+    };
+    let needs_letters =
+        |scene: &Scene, after_ms| !scene.log.machine.letter_devices(&bob, scene.log.at_ms + after_ms).is_empty();
+    let grace_ms = LETTERS_GRACE.as_millis() as u64;
+
+    sign_in(&mut scene, true);
+    assert!(!needs_letters(&scene, 0) && scene.log.machine.revocation(&bob).is_none());
+    sign_in(&mut scene, false);
+    assert!(needs_letters(&scene, 2 * grace_ms));
+    assert!(scene.log.machine.concerns_only_keyrings(&bob), "running writers must learn of it");
+    sign_in(&mut scene, true);
+    assert!(needs_letters(&scene, grace_ms - 1) && !needs_letters(&scene, grace_ms));
+}
+
+#[test]
+fn the_seal_does_not_count_towards_the_size_limit() {
+    let mut scene = Scene::new();
+    let id = scene.put();
+    let of_size = |bytes: usize| SealedBody { attached: vec![0; bytes].into(), ..sealed(id, 1, "ticket") };
+    assert_eq!(scene.say(of_size(BODY_BYTES_MAX + 16)), "stored");
+    assert_eq!(scene.say(of_size(BODY_BYTES_MAX + SEAL_BYTES_MAX)), "INVALID");
+}
+
+#[test]
+fn a_shard_below_the_level_decides_as_older_nodes_do() {
+    let mut scene = Scene::at_level(false);
+    assert!(!scene.log.machine.room(room_id(ROOM)).unwrap().keyrings);
+    assert_eq!(scene.say(sealed([1; 32], 1, "")), "stored", "older nodes do not know these fields");
+    assert!(scene.log.machine.last_sealed(room_id(ROOM), scene.alice.device()).is_some());
+    assert_eq!(scene.say(SealedBody { attached: vec![0; BODY_BYTES_MAX].into(), ..sealed([1; 32], 1, "") }), "INVALID");
+    assert_eq!(scene.key_rows(), 0);
+}
