@@ -118,7 +118,7 @@ async fn p7_an_encrypted_ephemeral_room_takes_only_what_is_sealed_for_its_member
     alice.change(&room, &bob.identity, Some(RoomRole::Member)).await;
     let publish = async |number, epoch| {
         let ciphertext = Bytes::from_static(b"sealed");
-        let sealed = SealedBody { session_id: vec![1; 32].into(), epoch, ciphertext, attached: Bytes::new() };
+        let sealed = SealedBody { session_id: vec![1; 32].into(), epoch, ciphertext, ..SealedBody::default() };
         let mut request = alice.publish_request(&room, number, &["in clear"]);
         if epoch < u64::MAX {
             request.messages[0].body = sealed.encode_to_vec().into();

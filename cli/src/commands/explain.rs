@@ -5,10 +5,10 @@ use unibus_client::Received;
 use unibus_client::e2e::{Opened, Refusal};
 
 use crate::args::{ExplainArgs, Global};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::{Exit, Result};
 use crate::output::Output;
 use crate::parse::MessagePlace;
-use crate::session::{During, Session, bus};
+use crate::session::{Session, bus};
 use crate::stored;
 
 /// Runs `explain`; the number is the exit code: 0 if the message can be read.

@@ -22,7 +22,6 @@ use super::config;
 use super::entry::describe;
 use super::post::Poster;
 use super::secret::{Secret, standard_content};
-use super::work::bus;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
 use crate::session::During;

@@ -1,7 +1,6 @@
 //! The tools: the actions of a model on the bus, with their descriptions.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};

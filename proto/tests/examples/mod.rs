@@ -89,6 +89,7 @@ pub fn roster_event() -> RosterEvent {
         subject: "ops.dpkg".into(),
         created_ms: AT,
         until_acked: None,
+        keyrings: None,
     }
 }
 
@@ -216,6 +217,7 @@ pub fn commands() -> Vec<Command> {
             key_fingerprint: hash(3),
             grants: vec![grant()],
             user_key: Bytes::new(),
+            is_home: false,
         }),
         Command::AccessSettled(log::AccessSettled { principal: "bob".into(), version: 2 }),
         Command::EpochBumps(log::EpochBumps { user: "bob".into(), revocation: 3, room_ids: vec![id(1), id(2)] }),
@@ -239,6 +241,7 @@ pub fn level_5() -> Vec<(&'static str, Command)> {
         key_fingerprint: hash(3),
         grants: Vec::new(),
         user_key: hash(9),
+        is_home: false,
     };
     vec![
         ("tick-in-doubt", Command::Tick(log::Tick { in_doubt: true })),

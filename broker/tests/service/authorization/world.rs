@@ -166,7 +166,11 @@ impl World {
                 let victim = &self.callers["victim"].identity;
                 let DeviceName { user, device_id } = victim.device_name();
                 let terms = KeyringTerms { room_id: unique(16), user, device_id, ..Default::default() };
-                let keyring = Some(signed(victim, &Keyring { terms: Some(terms), check: unique(32) }));
+                let keyring = Some(Signed::sign(
+                    CLUSTER,
+                    &Keyring { terms: Some(terms), check: unique(32) },
+                    &[&victim.device_key],
+                ));
                 PutKeyringRequest { keyring, actor: Some(victim.actor_proof(CLUSTER)), ..Default::default() }
                     .encode_to_vec()
             }

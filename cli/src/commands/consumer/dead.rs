@@ -1,14 +1,14 @@
 //! `consumer dead` and `consumer retry`: messages that were set aside.
 
 use serde_json::{Value, json};
-use unibus_client::{Client, DeadLetter, DeadLetters, Item, Unibus};
+use unibus_client::{Client, DeadLetter, DeadLetters, Item};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::DeadMessage;
 
 use super::mover::Mover;
 use super::{find, line, own_sequences, subjects_with};
-use crate::args::{DeadCommand, Global};
+use crate::args::DeadCommand;
 use crate::commands::sink::Sink;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};

@@ -10,7 +10,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use prost::Message;
 use unibus_proto::v1::SealedBody;
 use vodozemac::megolm::{GroupSession, InboundGroupSession, MegolmMessage, SessionConfig};
 
@@ -88,7 +87,6 @@ fn figures() {
             alone.batch(&body);
             let seal = || (0..BATCH).map(|_| scene.sealing.seal(&author, ROOM, &[], body.clone(), NOW)).collect();
             let sealed: Vec<_> = seals.measure(BATCH, seal);
-            let sealed: Vec<_> = sealed.into_iter().map(|body| SealedBody::decode(body).expect("sealed")).collect();
             opens.measure(BATCH, || {
                 for (sequence, sealed) in (5 + u64::from(batch * BATCH)..).zip(&sealed) {
                     let (user, device) = (&*author.user, &author.device_id[..]);

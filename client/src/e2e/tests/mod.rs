@@ -184,10 +184,10 @@ impl Scene {
 
     pub fn say(&mut self, text: &'static str, sequence: u64) -> Message {
         let headers = vec![Header { name: "lang".into(), value: "en".into() }];
-        let body =
+        let sealed =
             self.sealing.seal(&self.alice.device_name(), ROOM, &headers, Bytes::from_static(text.as_bytes()), NOW);
         let (user, device) = (self.alice.handle.to_string(), self.alice.device_id().0.to_vec());
-        Message { sequence, user, device, headers, sealed: SealedBody::decode(body).expect("sealed") }
+        Message { sequence, user, device, headers, sealed }
     }
 
     pub fn read(&mut self, message: &Message) -> Result<Bytes, Refusal> {
@@ -283,8 +283,7 @@ fn p7_who_was_removed_is_not_heard_and_their_keys_are_not_used() {
     let roster = scene.events.roster().expect("signed");
     let mut his = OutboundSession::new(&bob, CLUSTER, ROOM, &roster, NOW);
     let key = opening(&bob, &his.key()).expect("bob's own");
-    let body = his.seal(&bob.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
-    let sealed = SealedBody::decode(body).expect("sealed");
+    let sealed = his.seal(&bob.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
     scene.events.remove(&alice, &bob);
     let (device, roster) = (bob.device_id().0, scene.events.roster().expect("signed"));
     let mut key = key;
@@ -326,8 +325,7 @@ fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
     let (long, other) = (Bytes::from(vec![b'x'; 4 << 10]), Bytes::from(vec![b'y'; 4 << 10]));
     let mut seal = |body: &Bytes| {
         let body = Body::of(&platform, body.clone());
-        let body = scene.sealing.seal(&author, ROOM, &[], body, NOW);
-        SealedBody::decode(body).expect("sealed")
+        scene.sealing.seal(&author, ROOM, &[], body, NOW)
     };
     let (first, second, short) = (seal(&long), seal(&other), seal(&long.slice(1..)));
     assert!(first.ciphertext.len() < 1_000 && short.attached.is_empty(), "Megolm covers only the key");
@@ -377,8 +375,8 @@ fn a_reader_who_publishes_is_a_ghost() {
     let roster = events.roster().expect("signed");
     let mut sealing = OutboundSession::new(&carol, CLUSTER, ROOM, &roster, NOW);
     let mut key = opening(&carol, &sealing.key()).expect("her own");
-    let body = sealing.seal(&carol.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
-    let (device, sealed) = (carol.device_id().0, SealedBody::decode(body).expect("sealed"));
+    let sealed = sealing.seal(&carol.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
+    let device = carol.device_id().0;
     let shown =
         Shown { room: ROOM, sequence: 5, live_ms: None, user: "carol", device: &device, headers: &[], read_from: 0 };
     assert_eq!(key.open(&shown, &sealed, &roster), Err(Refusal::GhostSender));

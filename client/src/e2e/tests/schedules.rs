@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use prost::Message as _;
 use unibus_proto::files::Identity;
 use unibus_proto::v1::{RoomRole, SealedBody};
 
@@ -122,8 +121,7 @@ impl World {
                 self.letters[*member].push((sealing.id(), key));
             }
         }
-        let body = sealing.seal(&person.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
-        let sealed = SealedBody::decode(body).expect("sealed");
+        let sealed = sealing.seal(&person.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
         // The roster's events stand at even places.
         let sequence = self.events.next_sequence() - 1;
         (0..PEOPLE.len())

@@ -38,6 +38,7 @@ fn publish(person: &Person, ids: std::ops::RangeInclusive<u64>, fallback: bool) 
         one_time_keys: ids.map(|id| key(person, id, false, "")).collect(),
         fallback_key: fallback.then(|| key(person, 1, true, "fallback")),
         replace: false,
+        reads_keyrings: false,
     })
 }
 
@@ -186,7 +187,12 @@ fn begin_backup(of: &Person, signer: &Person, version: u64) -> Command {
 fn put_backup(of: &Person, version: u64, keys: std::ops::Range<u64>, first_index: u32) -> Command {
     let key = |n: u64| {
         let sealed = format!("key {n} from {first_index}").into_bytes().into();
-        BackedUpKey { session_id: derive::<32>(&format!("session {n}")).to_vec().into(), first_index, sealed }
+        BackedUpKey {
+            session_id: derive::<32>(&format!("session {n}")).to_vec().into(),
+            first_index,
+            sealed,
+            is_keyring: false,
+        }
     };
     Command::BackupPut(BackupPut { user: of.handle.to_string(), version, keys: keys.map(key).collect() })
 }

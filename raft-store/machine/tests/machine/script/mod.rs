@@ -238,6 +238,7 @@ impl Story {
                 origin: String::new(),
             }),
             "told" => Command::AccessChanged(AccessChanged {
+                is_home: false,
                 principal: words.at(0).into(),
                 version: words.number("version").unwrap(),
                 status: if words.get("status") == Some("revoked") { UserStatus::Revoked } else { UserStatus::Active }
