@@ -166,6 +166,11 @@ impl InboundSession {
         }
     }
 
+    /// Returns whether the same device has certified both sessions.
+    pub fn has_owner_of(&self, other: &Self) -> bool {
+        self.device == other.device
+    }
+
     /// Returns whether the session belongs to a room.
     pub fn is_of(&self, room: RoomId) -> bool {
         self.room == room.0

@@ -20,7 +20,7 @@ use crate::{Error, ErrorCode, Received, RosterChange};
 type Standing = Option<(RoomRole, [u8; 32])>;
 
 /// The facts by which a device recognises the successor of a room whose removal it has not seen.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lineage {
     /// Time of the room's creation, as its creator signed it.
     pub created_ms: u64,

@@ -98,8 +98,26 @@ impl Store {
 
     /// Fails unless changes outlive the program. Creates the file.
     pub fn check_lasting(&self) -> Result<(), Error> {
-        let unwritable = self.unwritable.get_or_init(|| self.make().err().map(|error| failed(&self.path, error)));
-        unwritable.clone().map_or(Ok(()), Err)
+        self.unwritable()?.map_or(Ok(()), Err)
+    }
+
+    /// The reason why the file can never be written. A fault that may pass, such as a full disk, is an error instead:
+    /// what this program learns meanwhile must not be lost without a word.
+    pub fn unwritable(&self) -> Result<Option<Error>, Error> {
+        use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
+
+        if let Some(known) = self.unwritable.get() {
+            return Ok(known.clone());
+        }
+        let found = match self.make() {
+            Ok(()) => None,
+            Err(error) if matches!(error.kind(), NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem) => {
+                tracing::info!(path = %self.path.display(), %error, "the key store is kept in memory");
+                Some(failed(&self.path, error))
+            }
+            Err(error) => return Err(failed(&self.path, error)),
+        };
+        Ok(self.unwritable.get_or_init(|| found).clone())
     }
 
     fn make(&self) -> std::io::Result<()> {
@@ -125,7 +143,7 @@ impl Store {
         platform: &P,
         change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let open = if self.check_lasting().is_ok() { Self::open_to_write } else { Self::open_to_read };
+        let open = if self.unwritable()?.is_none() { Self::open_to_write } else { Self::open_to_read };
         let file = self.open(platform, open).await?;
         let mut records = self.records(platform, file);
         let result = change(&mut records)?;
@@ -264,11 +282,6 @@ impl<P: Platform> Records<'_, P> {
             names.push(name);
         }
         Ok(names)
-    }
-
-    /// Returns whether this program has committed a record that is not in the file.
-    pub fn is_in_memory(&self, name: &str) -> bool {
-        self.memory.get(name).is_some_and(Option::is_some)
     }
 
     /// Changes a record; takes effect with [`commit`](Self::commit).

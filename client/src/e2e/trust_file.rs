@@ -17,7 +17,7 @@ const FORMAT: &str = "unibus.trust.v1";
 /// The advice of every error that contradicts a trust file.
 pub(super) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
     out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
-    change, replace the trust file with the output of: unibusctl trust export";
+    change, move the trust file away and make a new one with: unibusctl trust export";
 
 /// The content of a trust file: encrypted rooms and their members as a device has seen them, and subjects that must be
 /// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
@@ -79,6 +79,18 @@ struct File {
 }
 
 impl PinnedRoom {
+    /// The pin of a room, with the hashes of its roster's creation and anchor.
+    pub fn new(subject: &str, id: RoomId, (creation, anchor): ([u8; 32], [u8; 32]), lineage: Lineage) -> Self {
+        Self {
+            subject: subject.into(),
+            id: id.0,
+            creation: Hash(creation),
+            anchor: Hash(anchor),
+            created_ms: lineage.created_ms,
+            admins: lineage.admins.into_iter().map(Hash).collect(),
+        }
+    }
+
     /// The room's id.
     pub fn id(&self) -> RoomId {
         RoomId(self.id)
@@ -153,18 +165,22 @@ impl Trust {
 
     /// Pins a room as its roster shows it.
     pub(super) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
-        let Lineage { created_ms, admins } = roster.lineage();
-        self.insert(PinnedRoom {
-            subject: roster.subject().into(),
-            id: id.0,
-            creation: Hash(roster.creation().unwrap_or_default()),
-            anchor: Hash(roster.anchor().unwrap_or_default()),
-            created_ms,
-            admins: admins.into_iter().map(Hash).collect(),
-        });
+        let hashes = (roster.creation().unwrap_or_default(), roster.anchor().unwrap_or_default());
+        self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()));
     }
 
-    fn insert(&mut self, room: PinnedRoom) {
+    /// All pinned rooms.
+    pub(super) fn rooms(&self) -> impl Iterator<Item = &PinnedRoom> {
+        self.rooms.values()
+    }
+
+    /// Returns whether some room is pinned under the subject of this one.
+    pub(super) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
+        self.subjects.contains_key(&room.subject)
+    }
+
+    /// Adds the pin of a room.
+    pub(super) fn insert(&mut self, room: PinnedRoom) {
         self.subjects.insert(room.subject.clone(), room.id());
         self.rooms.insert(room.id(), room);
     }
@@ -237,8 +253,8 @@ impl Trust {
     pub(super) fn redirected(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
         let kind = if is_encrypted { "encrypted" } else { "plaintext" };
         let what = format!(
-            "the trust file pins the encrypted room {}, but a node reports the {kind} room {id}, and shows no signature of \
-             an admin who replaced the room",
+            "the trust file pins the encrypted room {}, but a node reports the {kind} room {id}, which is not an \
+             encrypted room that one of its admins has created later",
             pinned.id()
         );
         contradiction(&pinned.subject, &what)

@@ -335,7 +335,7 @@ impl Publisher {
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
     pub async fn flush(&self) -> Result<(), Error> {
-        self.unsealed.emptied().await;
+        self.unsealed.flush().await?;
         self.feed.flush().await
     }
 

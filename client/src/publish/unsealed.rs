@@ -126,8 +126,9 @@ impl Unsealed {
         sender
     }
 
-    /// Waits until every message queued so far has its answer.
-    pub async fn emptied(&self) {
+    /// Waits until every message queued so far has its answer. Fails if one has failed whose caller does not wait for it.
+    pub async fn flush(&self) -> Result<(), Error> {
         drop(self.count.acquire_many(MESSAGES_MAX).await);
+        self.series.0.get().cloned().map_or(Ok(()), Err)
     }
 }

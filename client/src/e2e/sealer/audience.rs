@@ -11,7 +11,6 @@ use unibus_proto::v1::{AudienceMember, GetAudienceRequest, GetAudienceResponse, 
 
 use super::recipients::{Member, Recipient, live};
 use super::{Purpose, Sealer, State};
-use crate::e2e::Trust;
 use crate::e2e::keyring::Reader;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
 use crate::platform::Platform;
@@ -152,42 +151,5 @@ impl<P: Platform> Sealer<P> {
         let Some(id) = id.filter(|_| room.keyrings) else { return Ok(Vec::new()) };
         let audience = self.read_audience(&mut state, id).await?;
         Ok(audience.letter_readers.into_iter().map(|to| (to.user, to.device)).collect())
-    }
-
-    /// Makes a trust file that pins all encrypted rooms of this device's user, and their members, as this device sees
-    /// them now. It keeps the rules of this sealer's own trust file.
-    pub async fn export_trust(&self) -> Result<Trust, Error> {
-        let rooms = self.client.list_rooms(None).await?;
-        let mut trust = self.shared.trust.renewed(self.client.cluster_id());
-        let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
-        for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt)) {
-            let Some((id, state)) = self.listed_room(room).await? else { continue };
-            trust.pin_room(id, &state.rosters[&id]);
-            for (user, fingerprint) in state.rosters[&id].members() {
-                pinned_keys.entry(user).or_default().push(fingerprint);
-            }
-        }
-
-        let known = self.acquaintances(pinned_keys.keys()).await?;
-        for (user, fingerprints) in &pinned_keys {
-            // A key that no room has signed gets no room keys, so it needs no pin.
-            let Some(devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint)) else {
-                continue;
-            };
-            self.meet(&known, std::slice::from_ref(&devices), self.replaced_key(user).await?.as_ref()).await?;
-            trust.pin_user(&devices);
-        }
-        Ok(trust)
-    }
-
-    /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
-    /// encrypted, or this user has lost it since the listing.
-    pub(super) async fn listed_room(&self, room: &unibus_proto::v1::Room) -> Result<Option<(RoomId, State)>, Error> {
-        let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
-        let mut state = State::default();
-        match self.verify_room(&mut state, &subject, room, Purpose::Read).await {
-            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
-            verified => Ok(verified?.map(|id| (id, state))),
-        }
     }
 }

@@ -6,15 +6,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use prost::Message as _;
+use unibus_proto::code::Outcome;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
 use super::Sealer;
-use super::publishing::{SEALS_MAX, after_sending, changed_too_often};
+use super::publishing::{SEALS_MAX, changed_too_often};
 use super::writer::Writer;
 use crate::e2e::attached::Body;
 use crate::e2e::outbound::OutboundSession;
@@ -29,6 +31,8 @@ const SESSION_MESSAGES_MAX: u32 = 10_000;
 const TICKETS_CARRIED: u32 = 32;
 /// Messages sealed before the answers that have arrived are passed on.
 const SEALED_TOGETHER: usize = 64;
+/// Interval at which a session's keyring is compared with what other programs of the device have seen.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
 impl<P: Platform> Sealer<P> {
     /// Publishes messages to an encrypted room, in order; returns once all are stored. If the readers change meanwhile,
@@ -37,15 +41,15 @@ impl<P: Platform> Sealer<P> {
     /// If the future is dropped, the messages may still be stored.
     pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
         let receipts = self.submit(publisher, room, messages.to_vec(), &Series::default()).await?;
-        let mut acks = Vec::with_capacity(receipts.len());
+        let mut answers = Vec::with_capacity(receipts.len());
         for receipt in receipts {
-            match receipt.await {
-                Ok(ack) => acks.push(ack),
-                Err(error) if acks.is_empty() => return Err(error),
-                Err(error) => return Err(after_sending(error)),
-            }
+            answers.push(receipt.await);
         }
-        Ok(acks)
+        let may_be_stored =
+            |answer: &Result<Ack, Error>| !answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
+        let is_partly_stored = answers.iter().any(may_be_stored);
+        let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
+        acks.map_err(|error| if is_partly_stored { Error { outcome: Outcome::Unknown, ..error } } else { error })
     }
 
     /// Queues messages for the publisher's lane, and returns their pending answers.
@@ -82,7 +86,7 @@ struct Lane<P: Platform> {
     is_stored: bool,
     feed: Feed,
     waiting: VecDeque<Job>,
-    /// Sealed messages without an answer. All are under the keyring of `session`.
+    /// Sealed messages without an answer. All belong to `session`.
     flying: VecDeque<Flying>,
     session: Option<Session>,
 }
@@ -90,14 +94,14 @@ struct Lane<P: Platform> {
 struct Flying {
     job: Job,
     receipt: Receipt,
-    /// The number of its session in this lane, and its index there.
-    place: (u64, u32),
+    /// Its index in the session.
+    index: u32,
 }
 
 /// A session that exists only in memory.
 struct Session {
-    number: u64,
     writer: Arc<Writer>,
+    compared: Duration,
     sealing: OutboundSession,
     keyring_id: Bytes,
     ticket: Bytes,
@@ -134,6 +138,11 @@ impl<P: Platform> Lane<P> {
         while let Some(answer) = self.flying.front_mut().and_then(|oldest| (&mut oldest.receipt).now_or_never()) {
             self.settle(answer).await;
         }
+        let now = self.sealer.client.core.platform.now();
+        if let Some(session) = self.session.as_mut().filter(|session| now - session.compared >= COMPARE_EVERY) {
+            self.sealer.compare_writer(self.room, &session.writer).await?;
+            session.compared = now;
+        }
         let now_ms = self.sealer.client.core.platform.wall_ms();
         if !self.session.as_ref().is_some_and(|session| session.is_usable(now_ms))
             && !self.begin_session(now_ms).await?
@@ -145,13 +154,13 @@ impl<P: Platform> Lane<P> {
         for _ in 0..SEALED_TOGETHER {
             let Some(job) = self.next_job() else { break };
             let session = self.session.as_mut().expect("it was just begun");
-            let place = (session.number, session.sealing.next_index());
+            let index = session.sealing.next_index();
             let body = Body::of(&self.sealer.client.core.platform, job.message.body.clone());
             let sealed = session.sealing.seal(&self.author, self.room, &job.message.headers, body, now_ms);
-            let body = session.with_keys(sealed, place.1, self.is_stored).encode_to_vec().into();
+            let body = session.with_keys(sealed, index, self.is_stored).encode_to_vec().into();
             let message = Message { headers: job.message.headers.clone(), body };
             match self.feed.enqueue(message, job.traceparent.clone()).await {
-                Ok(receipt) => self.flying.push_back(Flying { job, receipt, place }),
+                Ok(receipt) => self.flying.push_back(Flying { job, receipt, index }),
                 Err(error) => job.finish(Err(error)),
             }
         }
@@ -172,22 +181,14 @@ impl<P: Platform> Lane<P> {
 
     /// Begins a session in memory, and returns false if the room needs letters instead.
     async fn begin_session(&mut self, now_ms: u64) -> Result<bool, Error> {
-        let number = self.session.as_ref().map_or(0, |session| session.number + 1);
-        let same = self.session.as_ref().map(|session| session.writer.clone()).filter(|writer| writer.suffices(now_ms));
-        let writer = match same {
-            Some(writer) => writer,
-            None => {
-                // Messages under another keyring could overtake those in flight, which nodes may still refuse.
-                while let Some(oldest) = self.flying.front_mut() {
-                    let answer = (&mut oldest.receipt).await;
-                    self.settle(answer).await;
-                }
-                self.session = None;
-                let writer = self.sealer.writer(self.room).await?;
-                let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(false) };
-                writer
-            }
-        };
+        // Messages of the new session could overtake those in flight, which nodes may still refuse.
+        while let Some(oldest) = self.flying.front_mut() {
+            let answer = (&mut oldest.receipt).await;
+            self.settle(answer).await;
+        }
+        self.session = None;
+        let writer = self.sealer.writer(self.room).await?;
+        let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(false) };
 
         let client = &self.sealer.client;
         let terms = writer.keyring.terms();
@@ -195,7 +196,7 @@ impl<P: Platform> Lane<P> {
         let sealing = OutboundSession::under(client.identity(), client.cluster_id(), self.room, under, now_ms);
         let ticket = writer.keyring.ticket(&sealing.id(), &sealing.key(), random(&client.core.platform));
         let keyring_id = Bytes::copy_from_slice(&writer.keyring.id());
-        self.session = Some(Session { number, writer, sealing, keyring_id, ticket });
+        self.session = Some(Session { writer, compared: client.core.platform.now(), sealing, keyring_id, ticket });
         Ok(true)
     }
 
@@ -203,14 +204,14 @@ impl<P: Platform> Lane<P> {
     /// go back to the front of the queue.
     async fn settle(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
-        while let Some(Flying { mut job, place, .. }) = self.flying.pop_front() {
+        while let Some(Flying { mut job, index, .. }) = self.flying.pop_front() {
             match answer {
                 Err(error) if error.code == ErrorCode::EpochStale => {
                     job.refusals += 1;
                     refused.push(job);
                 }
                 answer => {
-                    self.note_stored(place, answer.as_ref().ok());
+                    self.note_stored(index, answer.as_ref().ok());
                     job.finish(answer);
                 }
             }
@@ -221,15 +222,15 @@ impl<P: Platform> Lane<P> {
         if !refused.is_empty()
             && let Some(session) = self.session.take()
         {
-            self.sealer.forget_writer(self.room, &session.writer);
+            self.sealer.retire_writer(self.room, &session.writer);
         }
         refused.into_iter().rev().for_each(|job| self.waiting.push_front(job));
     }
 
     /// Lets later messages name the place of a stored one. Later readers do not see a message whose time to live is over,
     /// so no other message may refer to it.
-    fn note_stored(&mut self, (number, index): (u64, u32), ack: Option<&Ack>) {
-        let session = self.session.as_mut().filter(|session| session.number == number && self.feed.ttl.is_none());
+    fn note_stored(&mut self, index: u32, ack: Option<&Ack>) {
+        let session = self.session.as_mut().filter(|_| self.feed.ttl.is_none());
         if let Some((session, ack)) = session.zip(ack) {
             session.sealing.stored = Some((index, ack.sequence.0));
         }

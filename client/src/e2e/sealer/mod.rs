@@ -99,6 +99,8 @@ struct State {
     sealed: BTreeMap<RoomId, (String, u32)>,
     /// The last stored message of this program in each room: its session, index and place.
     stored: BTreeMap<RoomId, (String, u32, u64)>,
+    /// The session that this program began last in each room, if it is a further replica of its device.
+    begun: BTreeMap<RoomId, Vec<u8>>,
     /// Sessions whose key was absent at the last attempt to find it.
     absent: BTreeMap<Vec<u8>, Absent>,
     /// Rooms whose outbound session was compared with the state of the nodes.
@@ -162,7 +164,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns whether the key store outlives this program. Without such a store, the program reads no letters.
     pub async fn is_lasting(&self) -> Result<bool, Error> {
-        Ok(self.store().await?.check_lasting().is_ok())
+        Ok(self.store().await?.unwritable()?.is_none())
     }
 
     /// See [`Store::read`].

@@ -1,18 +1,36 @@
 //! The room that each subject stands for. A subject that once stood for an encrypted room must stand for the same one,
 //! until an admin of that room signs its removal or its successor. Otherwise a node could redirect secrets.
 
-use unibus_proto::id::RoomId;
-use unibus_proto::subject::Subject;
+use std::collections::BTreeMap;
 
-use super::{Sealer, State, rosters};
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
+
+use super::{Purpose, Sealer, State, rosters};
 use crate::e2e::Trust;
 use crate::e2e::roster::{Lineage, Roster};
+use crate::e2e::store::Records;
+use crate::e2e::trust_file::PinnedRoom;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode, Situation};
 
+/// Prefix of the records of the rooms that subjects stand for.
+const PLACES: &str = "room/";
+
 /// The record of the room that a subject stands for.
 pub(super) fn room_place(subject: &str) -> String {
-    format!("room/{subject}")
+    format!("{PLACES}{subject}")
+}
+
+/// The pins of all rooms that the store knows.
+fn stored_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
+    let mut pins = Vec::new();
+    for place in records.names(PLACES)? {
+        let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
+        pins.extend(rosters::pin_of(records, &place[PLACES.len()..], room)?);
+    }
+    Ok(pins)
 }
 
 impl<P: Platform> Sealer<P> {
@@ -81,13 +99,9 @@ impl<P: Platform> Sealer<P> {
         let trust = &self.shared.trust;
         trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
         let Some(pinned) = trust.room(subject) else { return Ok(()) };
-        let agrees = match pinned.id() == id {
-            true => is_encrypted,
-            false => {
-                self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?
-                    || self.is_removed(state, pinned.id()).await?
-            }
-        };
+        // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any room.
+        let agrees = is_encrypted
+            && (pinned.id() == id || self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?);
         if agrees { Ok(()) } else { Err(Trust::redirected(pinned, id, is_encrypted)) }
     }
 
@@ -124,7 +138,7 @@ impl<P: Platform> Sealer<P> {
         })
         .await?;
         state.rooms.remove(subject);
-        self.shared.writers.lock().remove(&room);
+        self.retire_unless_for(room, None);
         Ok(())
     }
 
@@ -147,6 +161,51 @@ impl<P: Platform> Sealer<P> {
             Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
             Err(_) => Ok(None),
             Ok(()) => Ok(state.rosters.get(&room)),
+        }
+    }
+
+    /// Makes a trust file that pins all encrypted rooms of this device's user, and their members, as this device sees
+    /// them now. It keeps the rules of this sealer's own trust file.
+    pub async fn export_trust(&self) -> Result<Trust, Error> {
+        let rooms = self.client.list_rooms(None).await?;
+        let mut trust = self.shared.trust.renewed(self.client.cluster_id());
+        let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
+        for room in &rooms {
+            let Some((id, state)) = self.listed_room(room).await? else { continue };
+            trust.pin_room(id, &state.rosters[&id]);
+            for (user, fingerprint) in state.rosters[&id].members() {
+                pinned_keys.entry(user).or_default().push(fingerprint);
+            }
+        }
+
+        // A node must not get rid of a pin by leaving its room out of the listing.
+        let stored = self.read(stored_pins).await?;
+        for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
+            if !trust.has_subject_of(&pin) && !self.is_removed(&mut State::default(), pin.id()).await? {
+                trust.insert(pin);
+            }
+        }
+
+        let known = self.acquaintances(pinned_keys.keys()).await?;
+        for (user, fingerprints) in &pinned_keys {
+            // A key that no room has signed gets no room keys, so it needs no pin.
+            let Some(devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint)) else {
+                continue;
+            };
+            self.meet(&known, std::slice::from_ref(&devices), self.replaced_key(user).await?.as_ref()).await?;
+            trust.pin_user(&devices);
+        }
+        Ok(trust)
+    }
+
+    /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
+    /// encrypted, or this user has lost it since the listing.
+    pub(super) async fn listed_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
+        let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
+        let mut state = State::default();
+        match self.verify_room(&mut state, &subject, room, Purpose::Read).await {
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
+            verified => Ok(verified?.map(|id| (id, state))),
         }
     }
 }

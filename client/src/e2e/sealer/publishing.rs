@@ -54,8 +54,8 @@ pub(super) struct Checked {
 struct Attempt<'a> {
     room: RoomId,
     feed: &'a Feed,
-    /// The key store outlives this program.
-    is_lasting: bool,
+    /// The key store is the one that receives the device's letters, and not that of a further replica.
+    is_main: bool,
     /// Start of the publish. Freshness counts from here: at a distance, a check takes longer than it stays fresh.
     handed_in: Duration,
     unsealed: &'a [&'a Job],
@@ -106,7 +106,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         let handed_in = self.client.core.platform.now();
         let mut state = self.state.lock().await;
-        let is_lasting = self.prepare_letters(&mut state, room).await?;
+        let is_main = self.prepare_letters(&mut state, room).await?;
 
         for _ in 0..SEALS_MAX {
             let left: Vec<usize> = (0..jobs.len()).filter(|at| acks[*at].is_none()).collect();
@@ -114,7 +114,7 @@ impl<P: Platform> Sealer<P> {
             let mut attempt = Attempt {
                 room,
                 feed,
-                is_lasting,
+                is_main,
                 handed_in,
                 unsealed: &unsealed,
                 sealed: VecDeque::new(),
@@ -149,18 +149,17 @@ impl<P: Platform> Sealer<P> {
         Err(changed_too_often(room))
     }
 
-    /// Makes sure that the stored ratchets may be used, and returns whether the store is a lasting one. Only a room with
-    /// keyrings can do without.
+    /// Makes sure that the stored ratchets may be used, and returns whether this store is the one that receives the
+    /// device's letters. In a room with keyrings it need not be: any number of replicas can send letters.
     async fn prepare_letters(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
         let has_keyrings = state.rosters.get(&room).is_some_and(Roster::uses_keyrings);
-        if has_keyrings && !self.is_lasting().await? {
-            return Ok(false);
+        if has_keyrings {
+            self.offer_gently(state).await?;
+            if !state.is_ready {
+                return Ok(false);
+            }
         }
-        match self.get_ready(state).await {
-            // Replicas of one identity cannot all receive letters, but they can all send them.
-            Err(error) if has_keyrings && error.code == ErrorCode::AlreadyExists => state.is_ready = true,
-            ready => ready?,
-        }
+        self.get_ready(state).await?;
         self.attend(state).await;
         self.compare(state, room).await?;
         Ok(true)
@@ -244,8 +243,8 @@ impl<P: Platform> Sealer<P> {
             Some(writer) => writer.readers.clone(),
             None => recipients.iter().map(|recipient| recipient.device.to_string()).collect(),
         };
-        if !attempt.is_lasting {
-            self.change(|records| self.forget_spent(records, &state.rosters[&room], room, &live)).await?;
+        if !attempt.is_main {
+            self.change(|records| self.forget_spent(state, records, room, &live)).await?;
         }
         let one_time_keys = self.claim_for_strangers(&recipients).await?;
 
@@ -263,7 +262,7 @@ impl<P: Platform> Sealer<P> {
 
             let mut sealing = match usable {
                 Some(sealing) => sealing,
-                None => self.begin(state, records, room, attempt.is_lasting)?,
+                None => self.begin(state, records, room, attempt.is_main)?,
             };
             if writer.is_some() {
                 // Tickets give the key to every reader of the keyring.
@@ -286,24 +285,24 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Forgets the room's session and all Olm sessions of a store in memory, once a new session is needed. A reader keeps
+    /// Forgets the room's session and all Olm sessions of a further replica, once a new session is needed. A reader keeps
     /// only a few Olm sessions with a device, and any number of its replicas may write, so each letter begins a new one.
     fn forget_spent(
         &self,
+        state: &State,
         records: &mut Records<'_, P>,
-        roster: &Roster,
         room: RoomId,
         live: &BTreeSet<String>,
     ) -> Result<(), Error> {
         let session = session_id(records, room)?;
-        // A session in a read-only file may have advanced elsewhere.
-        let is_own = records.is_in_memory(&OutboundSession::place(room));
-        if is_own && self.usable_session(records, roster, room, live)?.is_some() {
+        // A session from before this program may have advanced elsewhere.
+        let is_own = session.is_some() && session.as_ref() == state.begun.get(&room);
+        if is_own && self.usable_session(records, &state.rosters[&room], room, live)?.is_some() {
             return Ok(());
         }
         records.names(Olm::PLACES)?.iter().for_each(|place| records.remove(place));
         records.remove(&OutboundSession::place(room));
-        session.iter().for_each(|session| records.remove(&Given::place(session)));
+        session.iter().filter(|_| is_own).for_each(|session| records.remove(&Given::place(session)));
         Ok(())
     }
 
@@ -343,7 +342,7 @@ impl<P: Platform> Sealer<P> {
         let keyring = writer.map(|writer| &writer.keyring);
         let keyring_id = keyring.map(|keyring| Bytes::copy_from_slice(&keyring.id())).unwrap_or_default();
         let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
-        let in_memory = !attempt.is_lasting;
+        let in_memory = !attempt.is_main;
         attempt.sealed.extend(chunk.iter().map(|job| {
             let Message { headers, body } = job.message.clone();
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
@@ -361,14 +360,15 @@ impl<P: Platform> Sealer<P> {
         state: &mut State,
         records: &mut Records<'_, P>,
         room: RoomId,
-        is_lasting: bool,
+        is_main: bool,
     ) -> Result<OutboundSession, Error> {
         let identity = self.client.identity();
         let cluster = self.client.cluster_id();
         let now_ms = self.client.core.platform.wall_ms();
         let sealing = OutboundSession::new(identity, cluster, room, &state.rosters[&room], now_ms);
         records.put(&Given::place(&sealing.id()), &sealing.given);
-        if !is_lasting {
+        if !is_main {
+            state.begun.insert(room, sealing.id());
             return Ok(sealing);
         }
 
@@ -401,9 +401,4 @@ pub(super) fn changed_too_often(room: RoomId) -> Error {
          encrypt and send it; try again"
     );
     Error::new(ErrorCode::EpochStale, message)
-}
-
-/// Corrects the error of a step that changed nothing itself, but came after messages were sent.
-pub(super) fn after_sending(error: Error) -> Error {
-    Error { outcome: Outcome::Unknown, ..error }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
@@ -163,7 +163,7 @@ impl<P: Platform> Sealer<P> {
         }
         if has_keyring {
             state.count_opened();
-        } else if !message.ephemeral {
+        } else if !message.ephemeral && opened.is_ok() {
             // Another program of this device reads messages that are not stored as well.
             state.seen.insert(id);
         }
@@ -189,7 +189,7 @@ impl<P: Platform> Sealer<P> {
             None => is_read,
         };
         loop {
-            if self.load_key(state, sealed).await? {
+            if self.load_key(state, session_name(message, sealed), sealed).await? {
                 return Ok(None);
             }
             if !self.is_lasting().await? {
@@ -211,14 +211,14 @@ impl<P: Platform> Sealer<P> {
 
     /// Loads the saved key and returns whether it opens the message. A key that does not is loaded as well: it may
     /// open later messages of the session.
-    async fn load_key(&self, state: &mut State, sealed: &SealedBody) -> Result<bool, Error> {
+    async fn load_key(&self, state: &mut State, name: Vec<u8>, sealed: &SealedBody) -> Result<bool, Error> {
         let id = &sealed.session_id[..];
         let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::place(id))).await?;
         let Some(kept) = kept else { return Ok(false) };
         let reaches = kept.reaches(&sealed.ciphertext);
-        let is_news = match state.openings.get_mut(id) {
+        let is_news = match state.openings.get_mut(&name) {
             Some(known) => known.extend(kept),
-            None => state.openings.insert(id.to_vec(), kept).is_none(),
+            None => state.openings.insert(name, kept).is_none(),
         };
         Ok(reaches && is_news)
     }
@@ -255,13 +255,15 @@ impl<P: Platform> Sealer<P> {
             return Ok(());
         }
         self.change(|records| {
-            for id in seen {
-                let Some(opening) = state.openings.get_mut(&id) else { continue };
-                let place = InboundSession::place(&id);
+            for name in seen {
+                let Some(opening) = state.openings.get_mut(&name) else { continue };
+                let place = InboundSession::place(session_id(&name));
                 // Another program may have saved the key from an earlier message on.
-                if let Some(saved) = records.get(&place)? {
-                    opening.extend(saved);
+                let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
+                if !saved.has_owner_of(opening) {
+                    continue;
                 }
+                opening.extend(saved);
                 records.put(&place, opening);
             }
             Ok(())
@@ -270,13 +272,16 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-/// The name under which the session of a message is loaded. Any member can put another's session id into a ticket of their
-/// own, so the name of a session from a ticket includes its device.
+/// The name under which the session of a message is loaded: its id, then its device. Any member can put another's session
+/// id into a ticket of their own. The name is the same for a key from a letter, or else a node could replay a message
+/// by removing its keyring.
 pub(super) fn session_name(message: &Received, sealed: &SealedBody) -> Vec<u8> {
-    match sealed.keyring_id.is_empty() {
-        true => sealed.session_id.to_vec(),
-        false => [&sealed.session_id[..], &message.device.0].concat(),
-    }
+    [&sealed.session_id[..], &message.device.0].concat()
+}
+
+/// The session id in a [`session_name`].
+fn session_id(name: &[u8]) -> &[u8] {
+    &name[..name.len() - size_of::<DeviceId>()]
 }
 
 /// Saves a session if it opens more than the saved one, and returns whether it does. The first key that arrived

@@ -16,6 +16,7 @@ use super::{Sealer, State};
 use crate::e2e::outbound::OutboundSession;
 use crate::e2e::roster::{Lineage, Roster};
 use crate::e2e::store::Records;
+use crate::e2e::trust_file::PinnedRoom;
 use crate::platform::Platform;
 use crate::{Error, ErrorCode};
 
@@ -49,7 +50,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         state.drop_roster(roster.room);
-        self.shared.writers.lock().remove(&roster.room);
+        self.retire_unless_for(roster.room, None);
         self.change(|records| {
             records.put(&anchor_place(roster.room), &roster.anchor);
             // The session's certificate may name a lost event, and readers would refuse its messages.
@@ -125,6 +126,7 @@ impl<P: Platform> Sealer<P> {
             seen = saved;
         }
         state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
+        self.retire_unless_for(room, Some(&roster));
         state.rosters.insert(room, roster);
         Ok(())
     }
@@ -216,6 +218,23 @@ pub(super) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_place(room));
     records.remove(&anchor_place(room));
     records.remove(&lineage_place(room));
+}
+
+/// The newest anchor that this device has seen in a room's roster.
+pub(super) fn anchor<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
+    records.get::<Option<[u8; 32]>>(&anchor_place(room)).map(Option::flatten)
+}
+
+/// The pin of a room as the store has it, if that is complete.
+pub(super) fn pin_of<P: Platform>(
+    records: &Records<'_, P>,
+    subject: &str,
+    room: RoomId,
+) -> Result<Option<PinnedRoom>, Error> {
+    let Seen { creation: Some(creation), anchor: Some(anchor), lineage } = Seen::load(records, room)? else {
+        return Ok(None);
+    };
+    Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
 }
 
 /// The lineage of a room, as this device saw it last.

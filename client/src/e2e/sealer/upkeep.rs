@@ -28,8 +28,6 @@ enum Doubt {
     SetBack,
     /// Nodes have other keys under the ids of this stock.
     Refused(Stock),
-    /// The store may be that of one replica among many, and must not displace the keys of another.
-    Replica,
 }
 
 /// The result of an attempt to make one-time keys.
@@ -40,6 +38,11 @@ enum Made {
     Nothing,
     /// Another program has made or published keys meanwhile, so the pool must be read again.
     ByAnother,
+}
+
+/// The request that publishes no keys, and so only asks for the pool.
+fn question() -> PublishKeysRequest {
+    PublishKeysRequest { reads_keyrings: true, ..PublishKeysRequest::default() }
 }
 
 impl<P: Platform> Sealer<P> {
@@ -55,13 +58,30 @@ impl<P: Platform> Sealer<P> {
     /// Lets older clients send letters to this device in rooms with keyrings, unless another store of the device has
     /// published one-time keys. Replicas of one identity read such rooms without letters, and must not fight over them.
     pub(super) async fn offer_gently(&self, state: &mut State) -> Result<(), Error> {
-        if state.is_ready || std::mem::replace(&mut state.has_offered, true) || !self.is_lasting().await? {
+        if state.is_ready || std::mem::replace(&mut state.has_offered, true) {
             return Ok(());
         }
+        if !self.is_lasting().await? {
+            // If the device ran an older client before, its time of letters ends only after this call.
+            let client = self.client.clone();
+            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(question()).await) }));
+            return Ok(());
+        }
+
         let offer = async {
-            let Some((request, stock)) = self.keys_to_offer(&Doubt::Replica).await? else { return Ok(()) };
-            self.client.publish_keys(request).await?;
-            self.note_published(&stock).await
+            let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
+            let pool = self.client.publish_keys(question()).await?;
+            if before.is_settled(&pool) || before.is_behind(&pool) {
+                state.is_ready = before.is_settled(&pool);
+                return Ok(());
+            }
+            let made = self.change(|records| self.make_keys(records, &before.stock(), &pool, &Doubt::None)).await?;
+            if let Made::Keys(request, stock) = made {
+                self.client.publish_keys(request).await?;
+                self.note_published(&stock).await?;
+            }
+            state.is_ready = true;
+            Ok(())
         };
         if let Err(error) = self.briefly(offer).await {
             tracing::debug!(code = %error.code, "one-time keys are published later");
@@ -100,14 +120,8 @@ impl<P: Platform> Sealer<P> {
     async fn keys_to_offer(&self, doubt: &Doubt) -> Result<Option<(PublishKeysRequest, Stock)>, Error> {
         loop {
             let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool =
-                self.client.publish_keys(PublishKeysRequest { reads_keyrings: true, ..Default::default() }).await?;
-            let has_nothing_to_offer = match doubt {
-                Doubt::None => before.is_settled(&pool),
-                Doubt::Replica => before.is_settled(&pool) || before.is_behind(&pool),
-                Doubt::SetBack | Doubt::Refused(_) => false,
-            };
-            if has_nothing_to_offer {
+            let pool = self.client.publish_keys(question()).await?;
+            if *doubt == Doubt::None && before.is_settled(&pool) {
                 return Ok(None);
             }
             match self.change(|records| self.make_keys(records, &before.stock(), &pool, doubt)).await? {
