@@ -135,7 +135,8 @@ impl Forward {
         let poster = Arc::new(Poster::new(&self.url, self.ca.as_deref()).map_err(Failure::local)?);
 
         let stop = gate.stop.clone();
-        let worker = bus(&room)?
+        let worker = room
+            .bus
             .worker(self.room.as_str(), name.as_str())
             .in_room(room.id)
             .prefetch(PREFETCH)
