@@ -1,5 +1,5 @@
 /* unibus for every language that can call C: publish and subscribe with the SDK's failover, its retries that store nothing twice, and
- * encrypted rooms with all their checks. unibus.py beside this file is a binding in 70 lines.
+ * encrypted rooms with all their checks. unibus.py beside this file is a binding in 80 lines.
  *
  * Calls wait for their answer. Text is UTF-8 and ends with a zero byte. What a function returns as `char *` is JSON and
  * the caller's: free it with unibus_free. An error is {"error": {"code": "ROOM_NOT_FOUND", "message": "..."}}; codes are
@@ -16,6 +16,10 @@ typedef struct unibus_subscription unibus_subscription;
 /* Signs in with an identity file. `nodes` are host:port with commas between, `ca` is the file with the cluster's client
  * authority, `keys` a directory where the keys of encrypted rooms are kept. NULL on an error, which is in `*error`. */
 unibus_client *unibus_open(const char *identity, const char *ca, const char *nodes, const char *keys, char **error);
+
+/* Signs in with the credentials in the environment, such as UNIBUS_CREDENTIALS, or else with the default profile of
+ * `unibusctl`. docs/guides/services.md lists the variables. NULL on an error, which is in `*error`. */
+unibus_client *unibus_open_from_env(char **error);
 
 /* Publishes a message, sealed if the room is encrypted. {"sequence": 42}: it is fsynced on a majority of the nodes. */
 char *unibus_publish(unibus_client *client, const char *subject, const uint8_t *body, size_t length);

@@ -14,6 +14,7 @@ c = ctypes.CDLL(str(library))
 text, pointer = ctypes.c_char_p, ctypes.c_void_p
 for name, result, arguments in [
     ("unibus_open", pointer, [text, text, text, text, ctypes.POINTER(pointer)]),
+    ("unibus_open_from_env", pointer, [ctypes.POINTER(pointer)]),
     ("unibus_publish", pointer, [pointer, text, text, ctypes.c_size_t]),
     ("unibus_subscribe", pointer, [pointer, text, text, ctypes.POINTER(pointer)]),
     ("unibus_next", pointer, [pointer, ctypes.c_uint32]),
@@ -50,6 +51,13 @@ def opened(function, *arguments):
 class Client:
     def __init__(self, identity, ca, nodes, keys):
         self.inner = opened(c.unibus_open, *(str(one).encode() for one in (identity, ca, nodes, keys)))
+
+    @classmethod
+    def from_env(cls):
+        """Signs in with the credentials in the environment, or else with the default profile."""
+        client = cls.__new__(cls)
+        client.inner = opened(c.unibus_open_from_env)
+        return client
 
     def publish(self, subject, body):
         """Returns the sequence of the message once it is fsynced on a majority of the nodes."""

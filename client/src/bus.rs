@@ -13,7 +13,7 @@ pub(crate) mod worker;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::{Identity, Profile, config_dir, data_dir, profile_path};
+use unibus_proto::files::{Identity, data_dir};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomPolicy};
@@ -27,7 +27,7 @@ pub use subscribe::{Messages, Subscribe};
 
 use crate::e2e::{KeyStore, Sealer, Seals, Trust};
 use crate::{
-    Client, ClientConfig, CreatedRoom, Error, ErrorCode, ProfileNodes, PublisherBuilder, RoomPublisher, TokioPlatform,
+    Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, PublisherBuilder, RoomPublisher, TokioPlatform,
 };
 
 /// The state that all buses and publishers of one client share.
@@ -82,16 +82,7 @@ fn room_id(room: &Room) -> Result<RoomId, Error> {
 impl Unibus {
     /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
     pub async fn connect(profile: &str) -> Result<Self, Error> {
-        let step = format!("profile {profile:?}");
-        let dir = config_dir().ok_or_else(|| invalid(&step, "neither XDG_CONFIG_HOME nor HOME is set"))?;
-        let path = profile_path(&dir, profile);
-        let found = Profile::load(&path).map_err(|why| invalid(&step, why))?;
-        let identity = Identity::load(&found.identity).map_err(|why| invalid(&step, why))?;
-        let nodes = ProfileNodes::of(&path, &found.nodes);
-        let client = Client::unconnected(TokioPlatform::from_ca_file(&found.ca)?, nodes.config(), identity);
-        nodes.complete(&client);
-        client.topology().await?;
-        Ok(Self::from_client(client))
+        Self::from_credentials(&Credentials::from_profile(profile)?).await
     }
 
     /// Signs in with an identity at one of the nodes (host:port), which must be certified by the authority in `ca`.

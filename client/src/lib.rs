@@ -38,6 +38,7 @@ mod cluster;
 mod config;
 mod consumer;
 mod core;
+mod credentials;
 mod devices;
 pub mod e2e;
 mod error;
@@ -78,6 +79,7 @@ pub use bus::{
 pub use client::Client;
 pub use config::ClientConfig;
 pub use consumer::{Consumer, Fetched};
+pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice, Profiles};
 pub use error::{Error, ErrorCode, Situation};
 pub use event::ClientEvent;
 pub use look_back::Seen;

@@ -1,6 +1,7 @@
 //! The files that the SDK, the CLI and `unibus-node` share: identities (secret, 0600), public cards for
-//! `user add --key`, profiles, and tokens for new hosts. All are JSON with an explicit format name.
+//! `user add --key`, profiles, credential bundles, and tokens for new hosts. All have an explicit format name.
 
+mod credentials;
 mod identity;
 mod predecessor;
 mod sealed;
@@ -16,6 +17,7 @@ use zeroize::Zeroizing;
 use crate::id::Handle;
 use crate::input::text;
 use crate::signed::sha256;
+pub use credentials::{CredentialBundle, holds_secret};
 pub use identity::Identity;
 pub use predecessor::predecessors_key;
 pub use token::{Correspondence, JoinToken};
@@ -165,6 +167,15 @@ pub fn data_dir() -> Option<PathBuf> {
 /// The file of a profile.
 pub fn profile_path(config_dir: &Path, name: &str) -> PathBuf {
     config_dir.join("profiles").join(format!("{name}.json"))
+}
+
+/// The trust file that belongs to an identity file: `NAME.trust` beside `NAME.identity`.
+pub fn trust_path(identity: &Path) -> PathBuf {
+    match identity.extension().is_some_and(|extension| extension == "identity") {
+        true => identity.with_extension("trust"),
+        // Any other ending is a part of the name, so that `bob.laptop` and `bob.phone` do not share a file.
+        false => identity.with_added_extension("trust"),
+    }
 }
 
 fn read(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileError> {

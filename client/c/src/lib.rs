@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
-use unibus_client::{Error, ErrorCode, Item, Message, Messages, RoomPublisher, Unibus};
+use unibus_client::{Credentials, Error, ErrorCode, Item, Message, Messages, RoomPublisher, Unibus};
 use unibus_proto::files::Identity;
 
 /// A signed-in client.
@@ -39,14 +39,22 @@ fn invalid(message: impl std::fmt::Display) -> Error {
 }
 
 fn open(identity: &str, ca: &str, nodes: &str, keys: &str) -> Result<UnibusClient, Error> {
-    let runtime = Runtime::new().map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))?;
-    let identity = Identity::load(Path::new(identity)).map_err(invalid)?;
+    let identity = Path::new(identity);
+    let trust = Credentials::trust_beside(identity)?;
+    let identity = Identity::load(identity).map_err(invalid)?;
     let nodes = nodes.split(',').map(str::trim);
-    let bus = runtime.block_on(Unibus::from_identity(identity, Path::new(ca), nodes))?.keys_in(keys);
-    Ok(UnibusClient { runtime: Arc::new(runtime), bus, publishers: Mutex::default() })
+    UnibusClient::open(async {
+        Ok(Unibus::from_identity(identity, Path::new(ca), nodes).await?.keys_in(keys).trusting(trust))
+    })
 }
 
 impl UnibusClient {
+    fn open(sign_in: impl Future<Output = Result<Unibus, Error>>) -> Result<Self, Error> {
+        let runtime = Runtime::new().map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))?;
+        let bus = runtime.block_on(sign_in)?;
+        Ok(Self { runtime: Arc::new(runtime), bus, publishers: Mutex::default() })
+    }
+
     async fn publisher(&self, room: &str) -> Result<Arc<RoomPublisher>, Error> {
         let mut publishers = self.publishers.lock().await;
         if let Some(publisher) = publishers.get(room) {
@@ -170,6 +178,16 @@ pub unsafe extern "C" fn unibus_open(
         let opened = (|| open(text(identity)?, text(ca)?, text(nodes)?, text(keys)?))();
         hand_over(opened, error)
     }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_open_from_env(error: *mut *mut c_char) -> *mut UnibusClient {
+    // SAFETY: the caller passes a place for an error.
+    unsafe { hand_over(UnibusClient::open(Unibus::from_env()), error) }
 }
 
 /// See `unibus.h`.

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the tests own the runtime; its clock is virtual")]
 
 mod calls;
+mod credentials;
 mod fake;
 mod publish;
 mod request;

@@ -94,6 +94,11 @@ impl Drop for IdentityFile {
     }
 }
 
+/// Returns whether a text looks like an identity file, sealed or not.
+pub(super) fn is_identity(text: &str) -> bool {
+    text.contains(FORMAT) || sealed::is_sealed(text)
+}
+
 /// 32 bytes from `fill`, which must be fit for keys.
 fn secret(fill: &mut impl FnMut(&mut [u8])) -> Zeroizing<[u8; 32]> {
     let mut bytes = Zeroizing::new([0; 32]);
@@ -162,12 +167,22 @@ impl Identity {
 
     /// Like [`load`](Self::load), but asks `passphrase` if the file is sealed.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
-        let mut text = read(path, true)?;
-        if sealed::is_sealed(&text) {
+        Self::parse(path, &read(path, true)?, passphrase)
+    }
+
+    /// Parses the text of an identity file, and asks `passphrase` if it is sealed. `path` only names the text's source
+    /// in errors.
+    pub fn parse(
+        path: &Path,
+        text: &str,
+        passphrase: impl FnOnce() -> Option<Zeroizing<String>>,
+    ) -> Result<Self, FileError> {
+        let file: IdentityFile = if sealed::is_sealed(text) {
             let passphrase = passphrase().ok_or_else(|| FileError::Sealed { path: path.into() })?;
-            text = sealed::open(path, &text, &passphrase)?;
-        }
-        let file: IdentityFile = parse(path, &text, FORMAT)?;
+            parse(path, &sealed::open(path, text, &passphrase)?, FORMAT)?
+        } else {
+            parse(path, text, FORMAT)?
+        };
         let malformed = |problem: String| FileError::Malformed { path: path.into(), problem };
         let handle = |text: &str| text.parse::<Handle>().map_err(|error| malformed(format!("{error}")));
         let key = |name: &str, text: &str| {
@@ -217,7 +232,7 @@ impl Identity {
         replace(path, &text)
     }
 
-    fn to_text(&self) -> Zeroizing<String> {
+    pub(super) fn to_text(&self) -> Zeroizing<String> {
         let signer = self.user_signer();
         let bundle = match &self.root {
             Root::Key(_) => None,

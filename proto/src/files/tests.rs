@@ -99,3 +99,53 @@ fn card_and_profile_come_back() {
     profile.save(&path).unwrap();
     assert_eq!(Profile::load(&path).unwrap(), profile);
 }
+
+fn bundle_line() -> String {
+    let mut bundle = CredentialBundle::new(identity(), "the authority\n".into(), vec!["n1:7400".into()]);
+    bundle.trust = Some("the pins".into());
+    bundle.to_text().to_string()
+}
+
+#[test]
+fn a_bundle_is_read_as_people_store_it() {
+    let line = bundle_line();
+    assert!(line.chars().all(|character| character.is_ascii_alphanumeric() || "._-".contains(character)));
+
+    let (head, tail) = line.split_at(76);
+    for text in [
+        line.clone(),
+        format!("\u{feff}{line}\r\n"),
+        format!("\"{line}\"\n"),
+        format!("{head}\r\n  {tail}\n"),
+        format!("{line}\nurl: https://example.org\n"),
+    ] {
+        let bundle = CredentialBundle::parse(Path::new("SOURCE"), &text).unwrap();
+        assert_eq!(bundle.identity.device_id(), identity().device_id());
+        assert_eq!((&*bundle.ca, &*bundle.nodes[0]), ("the authority\n", "n1:7400"));
+        assert_eq!(bundle.trust.as_deref(), Some("the pins"));
+    }
+}
+
+#[test]
+fn a_damaged_bundle_is_refused_without_being_quoted() {
+    let line = bundle_line();
+    let other_digit = if &line[300..301] == "A" { "B" } else { "A" };
+    for (text, expected) in [
+        (String::new(), "found nothing"),
+        (line[..line.len() - 8].to_owned(), "cut off or altered"),
+        (format!("{}{other_digit}{}", &line[..300], &line[301..]), "cut off or altered"),
+        (line.replacen(".v1.", ".v2.", 1), "another version"),
+        (identity().to_text().to_string(), "found an identity file"),
+    ] {
+        let message = CredentialBundle::parse(Path::new("SOURCE"), &text).unwrap_err().to_string();
+        assert!(message.starts_with("SOURCE: ") && message.contains(expected) && message.len() < 150, "{message}");
+    }
+}
+
+#[test]
+fn each_identity_file_has_its_own_trust_file() {
+    for (identity, trust) in [("a/bob.identity", "a/bob.trust"), ("bob.laptop", "bob.laptop.trust"), ("id", "id.trust")]
+    {
+        assert_eq!(trust_path(Path::new(identity)), Path::new(trust));
+    }
+}

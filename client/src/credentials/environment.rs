@@ -1,0 +1,381 @@
+//! Finds credentials in environment variables, in the files and commands that they name, and in profiles.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::fs::{Access, access};
+use unibus_proto::files::{
+    CredentialBundle, FileError, Identity, Profile, config_dir, data_dir, holds_secret, profile_path,
+};
+use unibus_proto::input::text;
+use zeroize::Zeroizing;
+
+use super::{Credentials, CredentialsError, Profiles, command, parts};
+use crate::e2e::Trust;
+
+const BUNDLE: &str = "UNIBUS_CREDENTIALS";
+const IDENTITY: &str = "UNIBUS_IDENTITY";
+const CA: &str = "UNIBUS_CA";
+const NODES: &str = "UNIBUS_NODES";
+const TRUST: &str = "UNIBUS_TRUST";
+const SETTINGS: [&str; 5] = [BUNDLE, IDENTITY, CA, NODES, TRUST];
+
+const PROFILE: &str = "UNIBUS_PROFILE";
+const KEY_STORE: &str = "UNIBUS_KEY_STORE";
+pub(super) const PASSPHRASE_FILE: &str = "UNIBUS_PASSPHRASE_FILE";
+
+/// The directory in which systemd provides the credentials of a unit (`LoadCredential=`), and their names.
+const SYSTEMD_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
+const SYSTEMD_BUNDLE: &str = "unibus";
+const SYSTEMD_PASSPHRASE: &str = "unibus-passphrase";
+
+/// Default time limit of a command. It leaves a person the time to unlock a password manager.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) const BUNDLE_REMEDY: &str = "supply the whole line that `unibusctl service new` wrote";
+
+/// The three ways in which a variable gives a setting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Value,
+    File,
+    Command,
+}
+
+impl Form {
+    const ALL: [Self; 3] = [Self::Value, Self::File, Self::Command];
+
+    fn variable(self, setting: &str) -> String {
+        let suffix = match self {
+            Self::Value => "",
+            Self::File => "_FILE",
+            Self::Command => "_COMMAND",
+        };
+        format!("{setting}{suffix}")
+    }
+}
+
+/// The text of a setting, and its origin.
+struct Found {
+    /// The variable, with the path if it names a file.
+    source: String,
+    file: Option<PathBuf>,
+    text: Zeroizing<String>,
+}
+
+/// Asks a person for the passphrase of the named identity.
+type Prompt = Box<dyn Fn(&Path) -> Option<Zeroizing<String>> + Send + Sync>;
+
+/// The environment variables from which [`Credentials`] are loaded, with the settings for loading them.
+///
+/// Most programs need only [`Credentials::from_env`]. The methods that load block while they read files and run
+/// commands.
+pub struct Environment {
+    variables: BTreeMap<OsString, OsString>,
+    command_timeout: Duration,
+    prompt: Option<Prompt>,
+}
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Environment").finish_non_exhaustive()
+    }
+}
+
+impl Environment {
+    /// The variables of this process.
+    pub fn of_process() -> Self {
+        Self::of(std::env::vars_os())
+    }
+
+    /// The given variables in place of those of this process. Profiles and the default key store are still found
+    /// through the home directory of this process.
+    pub fn of(variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>) -> Self {
+        let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        Self { variables, command_timeout: COMMAND_TIMEOUT, prompt: None }
+    }
+
+    /// Sets the time after which a `_COMMAND` is killed. The default is 30 seconds.
+    pub fn command_timeout(self, command_timeout: Duration) -> Self {
+        Self { command_timeout, ..self }
+    }
+
+    /// Sets the function that asks for the passphrase of a sealed identity if no passphrase file is configured.
+    pub fn prompt(self, prompt: impl Fn(&Path) -> Option<Zeroizing<String>> + Send + Sync + 'static) -> Self {
+        Self { prompt: Some(Box::new(prompt)), ..self }
+    }
+
+    /// Loads credentials in the order that [`Credentials`] describes.
+    pub fn load(&self) -> Result<Credentials, CredentialsError> {
+        if let Some(name) = self.value(PROFILE) {
+            return self.load_profile(&name.to_string_lossy());
+        }
+        if self.has_credentials() {
+            return self.load_variables();
+        }
+        let remedy = format!(
+            "set {BUNDLE} to a bundle from `unibusctl service new`, or choose a profile with `unibusctl profile use`"
+        );
+        let chosen = config_dir().map_or(Ok(None), |dir| Profiles::in_dir(dir).choose(None));
+        match chosen {
+            Ok(Some((name, _))) => self.load_profile(&name),
+            Ok(None) => Err(CredentialsError::new("found no credentials in the environment, and no profile", remedy)),
+            Err(error) => Err(CredentialsError::new(error.to_string(), remedy)),
+        }
+    }
+
+    /// Returns whether the variables give credentials or a part of them, so that the default profile is not used.
+    ///
+    /// An empty variable counts as unset, except one for a bundle or an identity: after
+    /// `UNIBUS_CREDENTIALS=$(a command that fails)`, a program must not sign in as another user.
+    pub fn has_credentials(&self) -> bool {
+        let is_given = |setting: &&str| Form::ALL.iter().any(|form| self.value(&form.variable(setting)).is_some());
+        SETTINGS.iter().any(is_given) || self.identity_variable().is_some() || self.systemd(SYSTEMD_BUNDLE).is_some()
+    }
+
+    /// Loads the credentials that the variables give. No profile is read.
+    pub fn load_variables(&self) -> Result<Credentials, CredentialsError> {
+        let bundle = self.bundle()?;
+        let (bundle_source, bundle) = bundle.map_or((String::new(), None), |(source, bundle)| (source, Some(bundle)));
+        let own_identity = self.setting(IDENTITY)?;
+        let (source, identity) = match (&own_identity, &bundle) {
+            (Some(found), _) => (found.source.clone(), self.parse_identity(found)?),
+            (None, Some(bundle)) => (bundle_source.clone(), bundle.identity.clone()),
+            (None, None) => return Err(self.no_identity()),
+        };
+        let missing = |what: &str, setting: &str, remedy: &str| {
+            let message = format!("{source} gives an identity, but the environment has no {what}");
+            CredentialsError::new(message, format!("set {setting} or {setting}_FILE; {remedy}"))
+        };
+
+        let ca = match (self.setting(CA)?, &bundle) {
+            (Some(found), _) => parts::ca(&found.source, &found.text)?,
+            (None, Some(bundle)) => parts::ca(&bundle_source, &bundle.ca)?,
+            (None, None) => return Err(missing("certificate authority", CA, parts::CA_REMEDY)),
+        };
+        let nodes = match (self.setting(NODES)?, &bundle) {
+            (Some(found), _) => {
+                let words = found.text.split(|character: char| character == ',' || character.is_whitespace());
+                parts::nodes(&found.source, words.filter(|word| !word.is_empty()), parts::NODES_REMEDY)?
+            }
+            (None, Some(bundle)) => {
+                parts::nodes(&bundle_source, bundle.nodes.iter().map(String::as_str), &format!("set {NODES}"))?
+            }
+            (None, None) => return Err(missing("node addresses", NODES, parts::NODES_REMEDY)),
+        };
+        let identity_file = own_identity.and_then(|found| found.file);
+        let trust = match (self.setting(TRUST)?, bundle.and_then(|bundle| bundle.trust), &identity_file) {
+            (Some(found), ..) => parts::trust(&found.source, &found.text)?,
+            (None, Some(text), _) => parts::trust(&bundle_source, &text)?,
+            (None, None, Some(path)) => parts::trust_beside(path)?,
+            (None, None, None) => Trust::default(),
+        };
+        Ok(Credentials { source, identity, ca, nodes, trust, key_store: self.key_store(None), profile: None })
+    }
+
+    /// Loads the credentials of a profile. Of the variables, only those for the key store and the passphrase apply.
+    pub fn load_profile(&self, name: &str) -> Result<Credentials, CredentialsError> {
+        let source = format!("profile {name:?}");
+        self.read_profile(name, &source).map_err(|error| error.within(&source))
+    }
+
+    fn read_profile(&self, name: &str, source: &str) -> Result<Credentials, CredentialsError> {
+        let add_again = "create the profile with `unibusctl profile add`";
+        let no_home = || CredentialsError::new("neither XDG_CONFIG_HOME nor HOME is set", "set HOME");
+        let path = profile_path(&config_dir().ok_or_else(no_home)?, name);
+        let profile = Profile::load(&path).map_err(|error| CredentialsError::new(error.to_string(), add_again))?;
+
+        let show = format!("unibusctl profile show {name}");
+        let identity =
+            self.open_identity(&profile.identity, &show, |ask| Identity::load_with(&profile.identity, ask))?;
+        let ca_source = format!("certificate authority file {}", profile.ca.display());
+        let ca = fs::read(&profile.ca).and_then(|bytes| Ok(text::decode(&bytes)?));
+        let ca = ca.map_err(|error| CredentialsError::new(format!("{ca_source}: {error}"), parts::CA_REMEDY))?;
+        Ok(Credentials {
+            source: source.into(),
+            identity,
+            ca: parts::ca(&ca_source, &ca)?,
+            nodes: parts::nodes("nodes", profile.nodes.iter().map(String::as_str), add_again)?,
+            trust: parts::trust_beside(&profile.identity)?,
+            key_store: self.key_store(data_dir().map(|dir| dir.join("keys"))),
+            profile: Some(path),
+        })
+    }
+
+    /// The passphrase of a sealed identity: the first line of the file that `UNIBUS_PASSPHRASE_FILE` names, or of the
+    /// systemd credential `unibus-passphrase`, or else the answer to the [prompt](Self::prompt).
+    pub fn passphrase(&self, identity: &Path) -> Result<Option<Zeroizing<String>>, CredentialsError> {
+        let Some(path) = self.value(PASSPHRASE_FILE).map(PathBuf::from).or_else(|| self.systemd(SYSTEMD_PASSPHRASE))
+        else {
+            return Ok(self.prompt.as_ref().and_then(|prompt| prompt(identity)));
+        };
+        let why = match File::open(&path).and_then(|file| text::first_line(BufReader::new(file))) {
+            Ok(Some(line)) => return Ok(Some(line)),
+            Ok(None) => "its first line is empty".into(),
+            Err(error) => error.to_string(),
+        };
+        let remedy = format!("set {PASSPHRASE_FILE} to a private file that contains the passphrase");
+        Err(CredentialsError::new(format!("passphrase file {}: {why}", path.display()), remedy).about_identity(true))
+    }
+
+    /// The value of a variable, unless it is empty.
+    fn value(&self, variable: &str) -> Option<&OsStr> {
+        self.variables.get(OsStr::new(variable)).map(OsString::as_os_str).filter(|value| !value.is_empty())
+    }
+
+    /// The file of a systemd credential, if the unit has it.
+    fn systemd(&self, name: &str) -> Option<PathBuf> {
+        Some(Path::new(self.value(SYSTEMD_DIRECTORY)?).join(name)).filter(|path| path.exists())
+    }
+
+    /// The first variable for a bundle or an identity that exists, even if it is empty.
+    fn identity_variable(&self) -> Option<String> {
+        let mut variables = [BUNDLE, IDENTITY].into_iter().flat_map(|name| Form::ALL.map(|form| form.variable(name)));
+        variables.find(|variable| self.variables.contains_key(OsStr::new(variable)))
+    }
+
+    fn no_identity(&self) -> CredentialsError {
+        let message = match self.identity_variable() {
+            Some(variable) => format!("{variable} is set, but empty"),
+            None => format!("the environment has {CA}, {NODES} or {TRUST} in some form, but no identity"),
+        };
+        let remedy = format!(
+            "set {BUNDLE} to a bundle from `unibusctl service new`, or {IDENTITY}_FILE to an identity file; to use a \
+             profile instead, name it in {PROFILE}"
+        );
+        CredentialsError::new(message, remedy).about_identity(true)
+    }
+
+    /// The directory of the key store; `None` stands for memory.
+    fn key_store(&self, default: Option<PathBuf>) -> Option<PathBuf> {
+        match self.value(KEY_STORE) {
+            Some(value) if value == "memory" => None,
+            Some(dir) => Some(dir.into()),
+            None => default,
+        }
+    }
+
+    /// The bundle and its source.
+    fn bundle(&self) -> Result<Option<(String, CredentialBundle)>, CredentialsError> {
+        let found = match (self.setting(BUNDLE)?, self.systemd(SYSTEMD_BUNDLE)) {
+            (Some(found), _) => found,
+            (None, Some(path)) => read_file("systemd credential", &path, true).map_err(|it| it.about_identity(true))?,
+            (None, None) => return Ok(None),
+        };
+        let bundle = CredentialBundle::parse(Path::new(&found.source), &found.text).map_err(|error| {
+            let remedy = format!("{BUNDLE_REMEDY}; an identity file goes into {IDENTITY}_FILE instead");
+            CredentialsError::of_identity(&error, remedy)
+        })?;
+        Ok(Some((found.source, bundle)))
+    }
+
+    fn parse_identity(&self, found: &Found) -> Result<Identity, CredentialsError> {
+        let source = Path::new(&found.source);
+        let remedy = format!(
+            "{IDENTITY} takes the content of an identity file, {IDENTITY}_FILE its path, and {BUNDLE} a bundle from \
+             `unibusctl service new`"
+        );
+        self.open_identity(source, &remedy, |ask| Identity::parse(source, &found.text, ask))
+    }
+
+    /// Calls `open` with a function that gets the passphrase. `remedy` is for a missing or damaged identity.
+    fn open_identity(
+        &self,
+        name: &Path,
+        remedy: &str,
+        open: impl FnOnce(&mut dyn FnMut() -> Option<Zeroizing<String>>) -> Result<Identity, FileError>,
+    ) -> Result<Identity, CredentialsError> {
+        let mut passphrase_error = None;
+        let opened = open(&mut || self.passphrase(name).map_err(|error| passphrase_error = Some(error)).ok().flatten());
+        opened.map_err(|error| passphrase_error.unwrap_or_else(|| CredentialsError::of_identity(&error, remedy)))
+    }
+
+    /// The text of a setting, from whichever of its three variables is set.
+    fn setting(&self, setting: &str) -> Result<Option<Found>, CredentialsError> {
+        let is_secret = [BUNDLE, IDENTITY].contains(&setting);
+        let mut given = Form::ALL.into_iter().filter_map(|form| Some((form, self.value(&form.variable(setting))?)));
+        let Some((form, value)) = given.next() else { return Ok(None) };
+        if let Some((other, _)) = given.next() {
+            let message =
+                format!("found both {} and {}, expected one", form.variable(setting), other.variable(setting));
+            return Err(CredentialsError::new(message, "unset one of the two variables"));
+        }
+
+        // Paths, commands and addresses appear in errors and process lists, so a misplaced secret stops here.
+        let variable = form.variable(setting);
+        let misplaced = || {
+            let message = format!("{variable} holds a bundle or an identity, which does not belong there");
+            CredentialsError::new(message, format!("put a bundle into {BUNDLE}, and an identity into {IDENTITY}"))
+        };
+        let found = match form {
+            Form::File | Form::Command if holds_secret(&value.to_string_lossy()) => Err(misplaced()),
+            Form::Value => decode(variable.clone(), None, value.as_bytes()),
+            Form::File => read_file(&variable, Path::new(value), is_secret),
+            Form::Command => self.run(&variable, value),
+        };
+        match found {
+            Ok(found) if !is_secret && holds_secret(&found.text) => Err(misplaced()),
+            Ok(found) => Ok(Some(found)),
+            Err(error) => Err(error.about_identity(is_secret)),
+        }
+    }
+
+    fn run(&self, variable: &str, line: &OsStr) -> Result<Found, CredentialsError> {
+        let mut shell = Command::new("/bin/sh");
+        shell.arg("-c").arg(line);
+        // A command that calls `unibusctl` would otherwise start itself again.
+        for setting in SETTINGS {
+            shell.env_remove(Form::Command.variable(setting));
+        }
+        let printed = command::output(shell, self.command_timeout).map_err(|why| {
+            let remedy = format!(
+                "the command must print its result without reading standard input; to try it, run: sh -c \
+                 \"${variable}\" </dev/null >/dev/null"
+            );
+            CredentialsError::new(format!("{variable}: {why}"), remedy)
+        })?;
+        decode(variable.into(), None, &printed)
+    }
+}
+
+fn decode(source: String, file: Option<PathBuf>, bytes: &[u8]) -> Result<Found, CredentialsError> {
+    match text::decode(bytes) {
+        Ok(text) => Ok(Found { source, file, text }),
+        Err(error) => Err(CredentialsError::new(format!("{source}: {error}"), "supply it as UTF-8 text")),
+    }
+}
+
+fn read_file(variable: &str, path: &Path, is_secret: bool) -> Result<Found, CredentialsError> {
+    let source = format!("{variable} ({})", path.display());
+    let unreadable = |error: io::Error| {
+        let remedy = "check the path, and that the file is mounted and readable for the user of this program";
+        CredentialsError::new(format!("{source}: {error}"), remedy)
+    };
+    let file = File::open(path).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
+    let mode = metadata.permissions().mode() & 0o777;
+    if is_secret && metadata.is_file() && is_exposed(path, mode) {
+        let message = format!("{source}: mode {mode:o} lets every user read the secret keys in it");
+        return Err(CredentialsError::new(message, format!("chmod 600 {}", path.display())));
+    }
+    let bytes = command::read_all(file).map_err(unreadable)?;
+    decode(source, Some(path.into()), &bytes)
+}
+
+/// Returns whether a secret is an ordinary file that every user may read.
+///
+/// Docker and Kubernetes mount secrets with mode 444 or 644 and rely on the container to keep others out. Such a file
+/// is read-only for the program, which could not correct its mode either, so it is accepted.
+fn is_exposed(path: &Path, mode: u32) -> bool {
+    let is_world_readable = mode & 0o004 != 0;
+    let is_writable = mode & 0o222 != 0 && access(path, Access::WRITE_OK).is_ok();
+    is_world_readable && is_writable
+}

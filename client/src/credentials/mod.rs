@@ -1,0 +1,218 @@
+//! Credentials: everything that a program needs to sign in, from its environment or from a profile.
+
+mod command;
+mod environment;
+mod error;
+mod parts;
+mod profiles;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use unibus_proto::files::{CredentialBundle, Identity};
+
+pub use environment::Environment;
+pub use error::CredentialsError;
+pub use profiles::{ProfileChoice, Profiles};
+
+use crate::e2e::Trust;
+use crate::{Client, ClientConfig, Error, ErrorCode, ProfileNodes, Situation, TokioPlatform, Unibus};
+
+/// An identity with the certificate authority and the nodes of its cluster, its trust file, and the place of its key
+/// store. `Debug` shows no secret.
+///
+/// [`from_env`](Self::from_env) uses the first of these sources that is present:
+///
+/// 1. The profile that `UNIBUS_PROFILE` names.
+/// 2. The environment. A bundle from `unibusctl service new` comes from `UNIBUS_CREDENTIALS`, or else from the systemd
+///    credential `unibus`. `UNIBUS_IDENTITY`, `UNIBUS_CA`, `UNIBUS_NODES` and `UNIBUS_TRUST` replace parts of the
+///    bundle, or stand in for it. With the suffix `_FILE`, each of the five variables names a file, and with
+///    `_COMMAND` a shell command that prints the value.
+/// 3. The default profile of `unibusctl`.
+///
+/// The key store is in the user's data directory for a profile, and otherwise in memory. `UNIBUS_KEY_STORE` overrides
+/// that with a directory or the word `memory`.
+#[derive(Clone)]
+pub struct Credentials {
+    source: String,
+    identity: Identity,
+    ca: String,
+    nodes: Vec<String>,
+    trust: Trust,
+    /// Directory of the key store; `None` stands for memory.
+    key_store: Option<PathBuf>,
+    /// File of the profile, beside which learnt addresses are kept.
+    profile: Option<PathBuf>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("source", &self.source)
+            .field("identity", &self.identity)
+            .field("nodes", &self.nodes)
+            .field("key_store", &self.key_store)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Credentials {
+    /// Loads the credentials of this process. It blocks while it reads files or runs a command, and never prompts: a
+    /// sealed identity needs `UNIBUS_PASSPHRASE_FILE` or the systemd credential `unibus-passphrase`.
+    pub fn from_env() -> Result<Self, CredentialsError> {
+        Environment::of_process().load()
+    }
+
+    /// Loads the credentials of a profile, with the trust file beside its identity file.
+    pub fn from_profile(name: &str) -> Result<Self, CredentialsError> {
+        Environment::of_process().load_profile(name)
+    }
+
+    /// Parses a bundle that the program has fetched itself. The key store is in memory.
+    pub fn from_bundle(text: &str) -> Result<Self, CredentialsError> {
+        let source = "credential bundle";
+        let remedy = environment::BUNDLE_REMEDY;
+        let bundle = CredentialBundle::parse(Path::new(source), text);
+        let bundle = bundle.map_err(|error| CredentialsError::of_identity(&error, remedy))?;
+        Ok(Self {
+            source: source.into(),
+            ca: parts::ca(source, &bundle.ca)?,
+            nodes: parts::nodes(source, bundle.nodes.iter().map(String::as_str), remedy)?,
+            trust: bundle.trust.map(|text| parts::trust(source, &text)).transpose()?.unwrap_or_default(),
+            identity: bundle.identity,
+            key_store: None,
+            profile: None,
+        })
+    }
+
+    /// Reads the trust file beside an identity file, for a program that loads the identity itself. The result is empty
+    /// if there is no such file.
+    pub fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
+        parts::trust_beside(identity)
+    }
+
+    /// The origin of the identity, such as `UNIBUS_CREDENTIALS` or `profile "dev"`.
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// The identity to sign in with.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The certificate authority that the nodes are pinned to, PEM.
+    pub fn ca(&self) -> &str {
+        &self.ca
+    }
+
+    /// The configured addresses of nodes (host:port).
+    pub fn nodes(&self) -> &[String] {
+        &self.nodes
+    }
+
+    /// The content of the trust file, which is empty if there is none.
+    pub fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
+    /// The directory of the key store; `None` if the key store is in memory.
+    pub fn key_store(&self) -> Option<&Path> {
+        self.key_store.as_deref()
+    }
+
+    /// The nodes of the profile with those that were learnt for it; `None` if the credentials are not from a profile.
+    pub fn profile_nodes(&self) -> Option<ProfileNodes> {
+        self.profile.as_deref().map(|profile| ProfileNodes::of(profile, &self.nodes))
+    }
+
+    /// Creates a client that signs in with its first call. `configure` may change its default settings.
+    pub fn client(&self, configure: impl FnOnce(ClientConfig) -> ClientConfig) -> Client {
+        let known = self.profile_nodes();
+        let config = known.as_ref().map_or_else(|| ClientConfig::new(&self.nodes), ProfileNodes::config);
+        let client = Client::unconnected(TokioPlatform::new(&self.ca), configure(config), self.identity.clone());
+        if let Some(known) = known {
+            known.complete(&client);
+        }
+        client
+    }
+
+    /// Gives a client the key store and the trust of these credentials. Nothing is sent yet.
+    pub fn bus(&self, client: Client) -> Unibus {
+        let bus = Unibus::from_client(client).trusting(self.trust.clone());
+        match &self.key_store {
+            Some(dir) => bus.keys_in(dir),
+            None => bus.keys_in_memory(),
+        }
+    }
+
+    /// The remedy for an error with which a cluster refuses these credentials; `None` for any other error.
+    pub fn remedy(&self, error: &Error) -> Option<String> {
+        let user = &self.identity.handle;
+        if error.situation == Situation::OtherServer {
+            return Some(format!(
+                "the credentials from {} name the nodes {}; correct the addresses, or use credentials that were made \
+                 for the cluster at these addresses",
+                self.source,
+                self.nodes.join(", ")
+            ));
+        }
+        // A revocation has the same code as a missing right, so only the node's words tell them apart.
+        let is_revoked =
+            error.message.contains("sign-in:") || error.message.contains(&format!("user {user} is revoked"));
+        let is_refused = error.code == ErrorCode::Unauthenticated
+            || (matches!(error.code, ErrorCode::Forbidden | ErrorCode::DeviceNotFound) && is_revoked);
+        is_refused.then(|| {
+            format!(
+                "the credentials from {} are those of user {user}; an admin can check that user with `unibusctl user \
+                 info {user}`, and undo a revocation with `unibusctl user reinstate {user}`; a revoked device or a \
+                 user of another cluster needs new credentials",
+                self.source
+            )
+        })
+    }
+}
+
+impl Unibus {
+    /// Signs in with the credentials in the environment, or else with the default profile. [`Credentials`] lists the
+    /// variables and their order.
+    ///
+    /// Cancel safe. A credential command that has started runs until it ends or its time limit has passed.
+    ///
+    /// ```no_run
+    /// # async fn run() -> Result<(), unibus_client::Error> {
+    /// let bus = unibus_client::Unibus::from_env().await?;
+    /// bus.publisher("jobs.in").await?.send("resize 17").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn from_env() -> Result<Self, Error> {
+        #[allow(clippy::disallowed_methods, reason = "there is no client yet, and so no `Platform`")]
+        let loaded = tokio::task::spawn_blocking(Credentials::from_env).await;
+        let loaded = loaded.map_err(|error| Error::new(ErrorCode::Internal, format!("load credentials: {error}")))?;
+        Self::from_credentials(&loaded?).await
+    }
+
+    /// Signs in with credentials, and uses their key store and trust.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn run(secret: &str) -> Result<(), unibus_client::Error> {
+    /// use unibus_client::{Credentials, Unibus};
+    ///
+    /// let bus = Unibus::from_credentials(&Credentials::from_bundle(secret)?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn from_credentials(credentials: &Credentials) -> Result<Self, Error> {
+        let client = credentials.client(|config| config);
+        if let Err(mut error) = client.topology().await {
+            if let Some(remedy) = credentials.remedy(&error) {
+                error.message = format!("{}; {remedy}", error.message);
+            }
+            return Err(error);
+        }
+        Ok(credentials.bus(client))
+    }
+}

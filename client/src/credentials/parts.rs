@@ -1,0 +1,59 @@
+//! The public parts of credentials: certificate authority, nodes and trust. Each is checked here, whatever its source.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use unibus_proto::files::trust_path;
+use unibus_proto::input::{address, text};
+
+use super::CredentialsError;
+use super::command::read_all;
+use crate::e2e::Trust;
+
+pub(super) const CA_REMEDY: &str =
+    "ask the cluster's operator for client-ca.crt, which is in each folder written by `unibus-node plan`";
+pub(super) const NODES_REMEDY: &str = "list the nodes as host:port with commas between them, such as n1:7400,n2:7400";
+const TRUST_REMEDY: &str =
+    "restore the trust file from a copy, or move it away and then run: unibusctl trust export --out FILE";
+
+/// Parses a certificate authority into plain PEM.
+pub(super) fn ca(source: &str, text: &str) -> Result<String, CredentialsError> {
+    // An environment file has no line breaks in values, so people write them as `\n`.
+    let pem = text::pem(&text.trim().trim_matches(['"', '\'']).replace("\\n", "\n")).to_string();
+    if pem.contains("-----BEGIN CERTIFICATE-----\n") {
+        return Ok(pem);
+    }
+    Err(CredentialsError::new(format!("{source}: found no certificate, expected one in PEM format"), CA_REMEDY))
+}
+
+/// Parses the addresses of nodes. `remedy` says how to correct them at their source.
+pub(super) fn nodes<'a>(
+    source: &str,
+    addresses: impl IntoIterator<Item = &'a str>,
+    remedy: &str,
+) -> Result<Vec<String>, CredentialsError> {
+    let nodes = addresses.into_iter().map(address::host_port).collect::<Result<Vec<_>, _>>();
+    match nodes {
+        Ok(nodes) if nodes.is_empty() => Err(CredentialsError::new(format!("{source}: found no address"), remedy)),
+        Ok(nodes) => Ok(nodes),
+        Err(why) => Err(CredentialsError::new(format!("{source}: {why}"), remedy)),
+    }
+}
+
+/// Parses the text of a trust file.
+pub(super) fn trust(source: &str, text: &str) -> Result<Trust, CredentialsError> {
+    Trust::parse(text).map_err(|error| CredentialsError::new(format!("{source}: {}", error.message), TRUST_REMEDY))
+}
+
+/// Reads the trust file beside an identity file. Only a missing one counts as empty, because a program must not run
+/// without its pins by accident.
+pub(super) fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
+    let path = trust_path(identity);
+    let source = path.display().to_string();
+    match File::open(&path).and_then(read_all).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+        Ok(text) => trust(&source, &text),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Trust::default()),
+        Err(error) => Err(CredentialsError::new(format!("{source}: {error}"), TRUST_REMEDY)),
+    }
+}

@@ -1,0 +1,107 @@
+//! The profiles of a user, and the choice among them.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use unibus_proto::files::profile_path;
+use unibus_proto::input::text;
+
+/// The profile that `unibus-node dev` creates.
+const DEFAULT: &str = "dev";
+const NAME_BYTES_MAX: usize = 64;
+
+/// The reason why a profile was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProfileChoice {
+    /// It was named by `--profile` or `UNIBUS_PROFILE`.
+    Asked,
+    /// It was selected with `unibusctl profile use`.
+    Current,
+    /// Its name is `dev`.
+    Default,
+    /// There is no other profile.
+    Only,
+}
+
+impl ProfileChoice {
+    /// The reason in words.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Asked => "--profile or UNIBUS_PROFILE",
+            Self::Current => "profile use",
+            Self::Default => "default",
+            Self::Only => "default, as it is the only one",
+        }
+    }
+}
+
+/// The profiles in a configuration directory. Errors name the file that cannot be read.
+#[derive(Clone, Debug)]
+pub struct Profiles {
+    dir: PathBuf,
+}
+
+impl Profiles {
+    /// The profiles in a directory such as [`config_dir`](unibus_proto::files::config_dir).
+    pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
+    }
+
+    /// Returns whether a text can be the name of a profile, which becomes a file name.
+    pub fn is_name(text: &str) -> bool {
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '_' | '-' | '.');
+        (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.starts_with('.') && text.chars().all(is_allowed)
+    }
+
+    /// The names of all profiles, sorted.
+    pub fn names(&self) -> io::Result<Vec<String>> {
+        let dir = self.dir.join("profiles");
+        let entries = match fs::read_dir(&dir) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(with_path(&dir, &error)),
+        };
+        let mut names: Vec<_> = entries
+            .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.strip_suffix(".json")?.to_owned()))
+            .filter(|name| Self::is_name(name))
+            .collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// The file in which `unibusctl profile use` records its choice.
+    pub fn current_path(&self) -> PathBuf {
+        self.dir.join("current")
+    }
+
+    /// The name that `unibusctl profile use` recorded.
+    pub fn current(&self) -> io::Result<Option<String>> {
+        let path = self.current_path();
+        match fs::read(&path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+            Ok(text) => Ok(Some(text.trim().to_owned()).filter(|name| !name.is_empty())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(with_path(&path, &error)),
+        }
+    }
+
+    /// The name of the profile to use: `asked`, or else the current one, `dev`, or the only one.
+    pub fn choose(&self, asked: Option<&str>) -> io::Result<Option<(String, ProfileChoice)>> {
+        if let Some(name) = asked {
+            return Ok(Some((name.into(), ProfileChoice::Asked)));
+        }
+        if let Some(name) = self.current()? {
+            return Ok(Some((name, ProfileChoice::Current)));
+        }
+        if profile_path(&self.dir, DEFAULT).exists() {
+            return Ok(Some((DEFAULT.into(), ProfileChoice::Default)));
+        }
+        let only = <[String; 1]>::try_from(self.names()?).ok();
+        Ok(only.map(|[name]| (name, ProfileChoice::Only)))
+    }
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
