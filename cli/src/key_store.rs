@@ -3,10 +3,9 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use futures::future::BoxFuture;
 use unibus_client::{Client, Error, ErrorCode, Situation};
 use unibus_proto::subject::Subject;
 
@@ -35,9 +34,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
             format!("sudo chown -R \"$(id -un)\" '{}'   {found}", top(&path).display())
         }
         Some(io::ErrorKind::ReadOnlyFilesystem) => {
-            format!(
-                "make {dir} writable, because the keys stored there are updated with each message of an encrypted room"
-            )
+            format!("make {dir} writable, or set UNIBUS_KEY_STORE to a writable folder on a persistent volume")
         }
         Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             format!(
@@ -78,27 +75,12 @@ fn top(path: &Path) -> &Path {
     path.ancestors().find(|path| path.ends_with("unibus")).unwrap_or(path)
 }
 
-/// Lets a plaintext room work without the file, which is only needed to check whether the subject stood for an
-/// encrypted room before. A copy serves for that as well; if the file cannot be read, the user is told that the check
-/// was skipped.
-///
-/// `prepare` is what failed; it takes the folder of the file.
-pub async fn do_without<'a, T>(
-    client: &Client,
-    subject: &Subject,
-    error: Error,
-    prepare: impl Fn(PathBuf) -> BoxFuture<'a, Result<T, Error>>,
-) -> Result<T, Error> {
-    let Some((path, _)) = trouble(&error) else { return Err(error) };
-    if client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
+/// Allows a plaintext room to work without the file, which is only needed to check whether the subject stood for an
+/// encrypted room before, and tells the user that the check is skipped. Returns `error` if it is not about the file,
+/// or if the room is encrypted.
+pub async fn do_without(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
+    if trouble(&error).is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);
-    }
-    let copy = Copy::of(&path);
-    if copy.is_whole {
-        match prepare(copy.dir.clone()).await {
-            Err(error) if trouble(&error).is_some() => {}
-            prepared => return prepared,
-        }
     }
     let is_json = std::env::args_os().any(|argument| argument == "--json");
     Output::new(is_json).hint(format!(
@@ -106,38 +88,7 @@ pub async fn do_without<'a, T>(
          device cannot check whether the room used to be encrypted",
         error.message
     ));
-    prepare(copy.dir.join("none")).await
-}
-
-/// A folder of this process, with a copy of the file if it can be read.
-struct Copy {
-    dir: PathBuf,
-    is_whole: bool,
-}
-
-impl Copy {
-    fn of(path: &Path) -> Self {
-        let dir = std::env::temp_dir().join(format!("unibus-keys-{}-{}", std::process::id(), crate::time::now_ms()));
-        Self { is_whole: copy(path, &dir).is_ok(), dir }
-    }
-}
-
-impl Drop for Copy {
-    fn drop(&mut self) {
-        fs::remove_dir_all(&self.dir).ok();
-    }
-}
-
-/// Copies the file into a folder that is named after its cluster, as the original is.
-fn copy(path: &Path, dir: &Path) -> io::Result<()> {
-    let (Some(name), Some(cluster)) = (path.file_name(), path.parent().and_then(Path::file_name)) else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
-    let mut from = fs::File::open(path)?;
-    fs::DirBuilder::new().mode(0o700).create(dir)?;
-    fs::DirBuilder::new().mode(0o700).create(dir.join(cluster))?;
-    let mut to = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(cluster).join(name))?;
-    io::copy(&mut from, &mut to).map(drop)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
-use unibus_client::Start;
+use unibus_client::{Profiles, Start};
 use unibus_proto::id::GroupId;
 use unibus_proto::input::text::word;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
@@ -249,9 +249,7 @@ pub fn chosen_profile(text: &str) -> Result<String, String> {
 
 /// Parses the name of a profile, which becomes a file name.
 pub fn profile_name(text: &str) -> Result<String, String> {
-    let word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-    let fits = !text.is_empty() && text.len() <= 64 && !text.starts_with('.') && text.chars().all(word);
-    if fits {
+    if Profiles::is_name(text) {
         Ok(text.into())
     } else {
         Err(format!("found {text:?}, expected 1 to 64 characters from A-Z a-z 0-9 . _ -, not starting with a dot"))

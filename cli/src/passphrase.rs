@@ -1,10 +1,10 @@
 //! Passphrases of sealed identities: read from a file, a terminal or standard input, never from an argument or a
 //! variable.
 
-use std::fs::File;
-use std::io::{self, BufReader, IsTerminal};
-use std::path::{Path, PathBuf};
+use std::io::{self, IsTerminal};
+use std::path::Path;
 
+use unibus_client::Environment;
 use unibus_proto::files::FileError;
 use unibus_proto::input::text;
 use zeroize::Zeroizing;
@@ -14,28 +14,21 @@ use crate::output::Output;
 
 /// The variable that names a file whose first line is the passphrase.
 pub const VARIABLE: &str = "UNIBUS_PASSPHRASE_FILE";
-/// The systemd credential with the passphrase (`LoadCredential=`).
-const CREDENTIAL: &str = "unibus-passphrase";
 /// Least number of characters; shorter ones can be guessed.
 const CHARACTERS_MIN: usize = 8;
 
 /// The passphrase of an identity in use: from a file, or else asked on the terminal. `None` if there is neither.
 pub fn known(identity: &Path) -> Option<Zeroizing<String>> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let credential = variable("CREDENTIALS_DIRECTORY").map(|dir| dir.join(CREDENTIAL)).filter(|path| path.exists());
-    if let Some(path) = variable(VARIABLE).or(credential) {
-        let line = File::open(&path).and_then(|file| text::first_line(BufReader::new(file)));
-        let why = match line {
-            Ok(Some(line)) => return Some(line),
-            Ok(None) => "its first line is empty".into(),
-            Err(error) => error.to_string(),
-        };
+    Environment::of_process().prompt(ask).passphrase(identity).unwrap_or_else(|error| {
         let is_json = std::env::args_os().any(|argument| argument == "--json");
-        Output::new(is_json).hint(format!("passphrase file {}: {why}", path.display()));
-        return None;
-    }
-    let prompt = format!("passphrase of {}: ", identity.display());
-    rpassword::prompt_password(prompt).ok().map(Zeroizing::new)
+        Output::new(is_json).hint(error.message());
+        None
+    })
+}
+
+/// Asks for the passphrase of an identity on the terminal; `None` if there is no terminal.
+pub fn ask(identity: &Path) -> Option<Zeroizing<String>> {
+    rpassword::prompt_password(format!("passphrase of {}: ", identity.display())).ok().map(Zeroizing::new)
 }
 
 /// A new passphrase: asked twice on a terminal, or else the first line of standard input.

@@ -4,39 +4,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use unibus_client::learnt_path;
+use unibus_client::{ProfileChoice as Source, Profiles, learnt_path};
 use unibus_proto::files::{FileError, Profile, config_dir, profile_path};
-use unibus_proto::input::text;
 
 use crate::exit::{Failure, Result};
-use crate::parse;
-
-const DEFAULT: &str = "dev";
-
-/// The origin of the choice of a profile.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// `--profile` or `UNIBUS_PROFILE`.
-    Asked,
-    /// `profile use`.
-    Current,
-    /// Not chosen: `dev` exists.
-    Default,
-    /// Not chosen: there is no other.
-    Only,
-}
-
-impl Source {
-    /// The origin in words.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Asked => "--profile or UNIBUS_PROFILE",
-            Self::Current => "profile use",
-            Self::Default => "default",
-            Self::Only => "default, as it is the only one",
-        }
-    }
-}
 
 /// The directory that holds the profiles.
 #[derive(Clone, Debug)]
@@ -62,7 +33,7 @@ impl Store {
             Failure::local(
                 "cannot locate the folder that holds the connection profiles: neither XDG_CONFIG_HOME nor HOME is set",
             )
-            .remedy("export HOME=/path/to/your/home")
+            .remedy("export HOME=/path/to/your/home   (or, for a service, set UNIBUS_CREDENTIALS)")
         })?;
         Ok(Self { dir })
     }
@@ -80,42 +51,17 @@ impl Store {
 
     /// The names of all profiles, sorted.
     pub fn names(&self) -> Result<Vec<String>> {
-        let dir = self.dir.join("profiles");
-        let entries = match fs::read_dir(&dir) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(Failure::local(format!("{}: {error}", dir.display()))),
-        };
-        let mut names: Vec<_> = entries
-            .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.strip_suffix(".json")?.to_owned()))
-            .filter(|name| parse::profile_name(name).is_ok())
-            .collect();
-        names.sort();
-        Ok(names)
+        self.profiles().names().map_err(|error| Failure::local(error.to_string()))
     }
 
     /// The name that `profile use` wrote.
     pub fn current(&self) -> Result<Option<String>> {
-        match fs::read(self.current_path()).and_then(|bytes| Ok(text::decode(&bytes)?)) {
-            Ok(text) => Ok(Some(text.trim().to_owned()).filter(|name| !name.is_empty())),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Failure::local(format!("{}: {error}", self.current_path().display()))),
-        }
+        self.profiles().current().map_err(|error| Failure::local(error.to_string()))
     }
 
     /// The name of the chosen profile, without reading it.
     pub fn choose_name(&self, asked: Option<&str>) -> Result<Option<(String, Source)>> {
-        if let Some(name) = asked {
-            return Ok(Some((name.into(), Source::Asked)));
-        }
-        if let Some(name) = self.current()? {
-            return Ok(Some((name, Source::Current)));
-        }
-        if self.path(DEFAULT).exists() {
-            return Ok(Some((DEFAULT.into(), Source::Default)));
-        }
-        let only = <[String; 1]>::try_from(self.names()?).ok();
-        Ok(only.map(|[name]| (name, Source::Only)))
+        self.profiles().choose(asked).map_err(|error| Failure::local(error.to_string()))
     }
 
     /// The chosen profile.
@@ -129,7 +75,7 @@ impl Store {
             names if names.is_empty() => Failure::local(format!("no profile: there is none in {}", self.dir.display()))
                 .remedy(
                     "unibusctl profile add NAME --identity FILE --ca FILE --node HOST:PORT   \
-                     (or start a cluster here: unibus-node dev)",
+                     (or set UNIBUS_CREDENTIALS, or start a cluster here: unibus-node dev)",
                 ),
             names => {
                 Failure::local(format!("no profile is selected; the available profiles are: {}", names.join(", ")))
@@ -187,7 +133,11 @@ impl Store {
     }
 
     fn current_path(&self) -> PathBuf {
-        self.dir.join("current")
+        self.profiles().current_path()
+    }
+
+    fn profiles(&self) -> Profiles {
+        Profiles::in_dir(&self.dir)
     }
 }
 

@@ -1,7 +1,7 @@
-//! Creates a signed-in client from a profile, and reports the SDK's events to the user.
+//! Creates a signed-in client from a profile or from the environment, and reports the SDK's events to the user.
 
 use std::io::{self, BufRead, IsTerminal};
-use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -9,10 +9,10 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use unibus_client::e2e::Sealer;
 use unibus_client::{
-    Client, ClientEvent, Error, ProfileNodes, PublisherBuilder, RoomPublisher, Situation, TokioPlatform, Unibus,
+    Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, RoomPublisher, Situation,
+    TokioPlatform, Unibus,
 };
 use unibus_proto::code::{ErrorCode, Outcome};
-use unibus_proto::files::{FileError, Identity, data_dir};
 use unibus_proto::input::{address, text::word};
 use unibus_proto::subject::Subject;
 
@@ -29,16 +29,47 @@ const QUIET: Duration = Duration::from_millis(500);
 /// Pause before the same reason is reported again.
 const REPEAT: Duration = Duration::from_secs(5);
 
-/// A client that was not used yet, and its profile.
+/// The credentials of this process. They are loaded once, because loading may run a command or ask for a passphrase.
+static LOADED: OnceLock<Loaded> = OnceLock::new();
+
+struct Loaded {
+    credentials: Credentials,
+    chosen: Option<Chosen>,
+}
+
+impl Loaded {
+    fn once(global: &Global) -> Result<&'static Self> {
+        if let Some(loaded) = LOADED.get() {
+            return Ok(loaded);
+        }
+        let environment = Environment::of_process().command_timeout(global.timeout).prompt(passphrase::ask);
+        let loaded = if uses_environment(global) {
+            Self { credentials: environment.load_variables()?, chosen: None }
+        } else {
+            let chosen = Store::of_user()?.choose(global.profile.as_deref())?;
+            Self { credentials: environment.load_profile(&chosen.name)?, chosen: Some(chosen) }
+        };
+        Ok(LOADED.get_or_init(|| loaded))
+    }
+}
+
+/// Returns whether the credentials come from the environment. A profile that is named explicitly wins over them.
+pub fn uses_environment(global: &Global) -> bool {
+    global.profile.is_none() && Environment::of_process().has_credentials()
+}
+
+/// A client that was not used yet, and its credentials.
 pub struct Session {
     /// The client; it signs in with its first call.
     pub client: Client,
-    /// The profile.
-    pub chosen: Chosen,
+    /// The credentials.
+    pub credentials: &'static Credentials,
+    /// The profile; `None` if the credentials come from the environment.
+    pub chosen: Option<&'static Chosen>,
 }
 
 impl Session {
-    /// Reads the profile and its files. Nothing is sent yet.
+    /// Loads the credentials. Nothing is sent yet.
     pub fn prepare(global: &Global) -> Result<Self> {
         let pin = match &global.node[..] {
             [] => None,
@@ -48,28 +79,15 @@ impl Session {
             [node] => Some(word(node)),
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
-        let store = Store::of_user()?;
-        let chosen = store.choose(global.profile.as_deref())?;
-        let identity = Identity::load_with(&chosen.profile.identity, || passphrase::known(&chosen.profile.identity));
-        let identity = identity.map_err(|error| identity_unusable(&chosen, &error))?;
-        let platform = TokioPlatform::from_ca_file(&chosen.profile.ca)
-            .map_err(|error| Failure::local(format!("profile {:?}: {}", chosen.name, error.message)))?;
-        let nodes = chosen.profile.nodes.iter().map(|node| address::host_port(node));
-        let nodes = nodes.collect::<std::result::Result<Vec<_>, _>>().map_err(|why| {
-            Failure::local(format!("profile {:?}: nodes: {why}", chosen.name))
-                .remedy("create the profile again with `unibusctl profile add`")
-        })?;
-        let nodes = ProfileNodes::of(&store.path(&chosen.name), &nodes);
-        let config = nodes.config().pinned(pin).patience(global.timeout);
-        let client = Client::unconnected(platform, config, identity);
-        nodes.complete(&client);
-        if global.node.is_empty() {
+        let Loaded { credentials, chosen } = Loaded::once(global)?;
+        let client = credentials.client(|config| config.pinned(pin).patience(global.timeout));
+        if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             global.followed.begin(&client, nodes);
         }
-        Ok(Self { client, chosen })
+        Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 
-    /// Reads the profile, and reports when the cluster keeps the user waiting.
+    /// Loads the credentials, and reports when the cluster keeps the user waiting.
     pub fn open(global: &Global, out: Output) -> Result<Self> {
         let session = Self::prepare(global)?;
         let events = session.client.events();
@@ -78,17 +96,25 @@ impl Session {
     }
 }
 
-/// Seals and opens the messages of encrypted rooms for this profile's device.
-pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
-    Ok(Sealer::new(client, &keys_dir()?))
+/// The credentials that a [`Session`] has loaded.
+fn credentials() -> Result<&'static Credentials> {
+    LOADED.get().map(|loaded| &loaded.credentials).ok_or_else(|| Failure::local("no credentials were loaded"))
 }
 
-/// The folder with the keys of encrypted rooms.
-pub fn keys_dir() -> Result<PathBuf> {
-    let dir = data_dir().ok_or_else(|| {
-        Failure::local("cannot locate the keys of this device: neither XDG_DATA_HOME nor HOME is set")
-    })?;
-    Ok(dir.join("keys"))
+/// Gives the client of a [`Session`] the key store and the trust file of its credentials.
+pub fn bus(client: Client) -> Result<Unibus> {
+    // A key store in memory must last as long as the process, so all callers with the process's client share one.
+    static FIRST: OnceLock<Unibus> = OnceLock::new();
+    let credentials = credentials()?;
+    let first = FIRST.get_or_init(|| credentials.bus(client.clone()));
+    // Clones of a client have their identity at the same address.
+    let is_same_client = std::ptr::eq(first.client().identity(), client.identity());
+    Ok(if is_same_client { first.clone() } else { credentials.bus(client) })
+}
+
+/// Seals and opens the messages of encrypted rooms for this device.
+pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
+    Ok(bus(client)?.keys())
 }
 
 /// Opens a publisher to a room, with settings.
@@ -98,33 +124,31 @@ pub async fn publisher(
     set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
 ) -> Result<RoomPublisher> {
     let set = &set;
-    let open = |keys: PathBuf| {
-        let bus = Unibus::from_client(client.clone()).keys_in(keys);
-        async move { bus.publisher_with(subject.as_str(), set).await }.boxed()
-    };
+    let open = |bus: Unibus| async move { bus.publisher_with(subject.as_str(), set).await }.boxed();
     with_keys(client, subject, open).await
 }
 
-/// Prepares to publish with the keys in a folder; plaintext rooms need none.
-async fn with_keys<'a, T>(
+/// Prepares to publish with the key store; a plaintext room also works if the key store is unusable.
+pub async fn with_keys<'a, T>(
     client: &Client,
     subject: &Subject,
-    prepare: impl Fn(PathBuf) -> BoxFuture<'a, std::result::Result<T, Error>>,
+    prepare: impl Fn(Unibus) -> BoxFuture<'a, std::result::Result<T, Error>>,
 ) -> Result<T> {
-    let prepared = match prepare(keys_dir()?).await {
-        Err(error) => key_store::do_without(client, subject, error, prepare).await,
-        prepared => prepared,
+    let step = format!("publish to {subject}");
+    let bus = bus(client.clone())?;
+    let error = match prepare(bus.clone()).await {
+        Ok(prepared) => return Ok(prepared),
+        Err(error) => error,
     };
-    prepared.during(format!("publish to {subject}"))
+    key_store::do_without(client, subject, error).await.during(&step)?;
+    prepare(bus.keys_in_memory()).await.during(step)
 }
 
-fn identity_unusable(chosen: &Chosen, error: &FileError) -> Failure {
-    let failure = Failure::local(format!("profile {:?}: {error}", chosen.name));
-    let remedy = match error {
-        FileError::Mode { .. } | FileError::Sealed { .. } | FileError::Passphrase { .. } => passphrase::remedy(error),
-        _ => format!("unibusctl profile show {}", chosen.name),
-    };
-    Failure { exit: Exit::Denied, ..failure.remedy(remedy) }
+impl From<CredentialsError> for Failure {
+    fn from(error: CredentialsError) -> Self {
+        let exit = if error.is_about_identity() { Exit::Denied } else { Exit::Failed };
+        Self { exit, ..Self::local(error.message()).remedy(error.remedy()) }
+    }
 }
 
 /// Reports why a call takes long, and under `--verbose` the reaction of the SDK.
@@ -188,7 +212,13 @@ impl From<Error> for Failure {
         if let Some(failure) = key_store::failure(&error) {
             return failure;
         }
+        // The usual remedies speak of profiles.
+        let from_environment = LOADED.get().filter(|loaded| loaded.chosen.is_none());
+        let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));
         let failure = Self::of_code(error.code, error.message);
+        if let Some(remedy) = for_credentials {
+            return failure.remedy(remedy);
+        }
         if error.code == ErrorCode::Corrupt && failure.message.contains("a node lies") {
             // The usual remedy of this code is for damaged files.
             return failure.remedy("ask an admin whether the cluster was restored; if it was not, distrust that node");
@@ -261,11 +291,6 @@ pub fn confirm_loss(global: &Global, out: Output, consequence: &str, name: &str)
         )));
     }
     confirm(global, out, consequence, name)
-}
-
-/// Returns the bus of a client, with the keys of this profile's device.
-pub fn bus(client: Client) -> Result<Unibus> {
-    Ok(Unibus::from_client(client).keys_in(keys_dir()?))
 }
 
 #[cfg(test)]

@@ -133,7 +133,7 @@ fn messages_in_shell_scripts(dev: &Dev) {
 }
 
 fn keys_that_cannot_be_used(dev: &Dev) {
-    dev.ok("unibusctl room create keys.plain --plaintext; unibusctl room create keys.sealed");
+    dev.ok("unibusctl room create keys.plain --plaintext; unibusctl room create keys.sealed --forward-secret");
     // A file in place of the folder cannot be written to, not even by root.
     dev.file("no-folder", "");
     let broken = "export XDG_DATA_HOME=$PWD/no-folder;";

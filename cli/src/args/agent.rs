@@ -23,7 +23,7 @@ pub enum AgentCommand {
     New {
         /// The agent's name, without dots
         name: Handle,
-        /// Directory for the agent's identity file
+        /// Directory for the agent's identity file and trust file
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },

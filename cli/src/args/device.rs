@@ -120,12 +120,16 @@ pub enum DeviceCommand {
     /// The command writes an identity file (mode 0600) with which another machine can sign in as you. Unlike your
     /// original identity file, the new file does not contain the key that is needed to add or revoke devices. If the
     /// new file is lost, you only need to revoke that one device.
+    ///
+    /// The new device can read the earlier messages of your rooms with keyrings. For those of forward-secret rooms, it
+    /// needs your key backup. The command also writes a trust file (NAME.trust beside NAME.identity), which pins your
+    /// encrypted rooms and their members; keep the two files together.
     #[command(
         before_help = "Examples:
   unibusctl device add --out laptop.identity
   unibusctl device add --out ci.identity --kind service --expires 90d",
-        after_help = "Next: move the file to the other machine, and run there: unibusctl profile add NAME --identity \
-                      FILE ..."
+        after_help = "Next: move the files to the other machine, and run there: unibusctl profile add NAME \
+                      --identity FILE ..."
     )]
     Add {
         /// Output file for the identity; an existing file is never overwritten

@@ -2,10 +2,12 @@
 
 use clap::Subcommand;
 
+use super::DeviceArgs;
+
 /// Commands of `key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// Manages the backup of your room keys, which lets your other devices read old messages
+    /// Manages the backup of your room keys, which lets a new device read old messages if all others are lost
     #[command(
         subcommand,
         before_help = "Examples:
@@ -14,6 +16,16 @@ pub enum KeyCommand {
         after_help = "Next: unibusctl key backup status"
     )]
     Backup(KeyBackupCommand),
+    /// Lets another of your devices read the earlier messages of your rooms with keyrings
+    ///
+    /// `device add` already shares your keyrings with the new device. Use this command if `device add` was interrupted,
+    /// or was run with unibusctl 0.1.0. You can run it on any of your devices that reads the messages. The keys of
+    /// forward-secret rooms are not shared; they are in your key backup.
+    #[command(
+        before_help = "Examples:\n  unibusctl key share 5ba1",
+        after_help = "Next: unibusctl sub SUBJECT --from earliest   # on the other device"
+    )]
+    Share(DeviceArgs),
 }
 
 /// Commands of `key backup`.
@@ -47,6 +59,14 @@ pub enum KeyBackupCommand {
         after_help = "Next: unibusctl sub SUBJECT --from earliest"
     )]
     Restore,
+    /// Fetches the keys that are waiting for this device, and adds them to your key backup
+    ///
+    /// Only your own devices can add keys to the backup. Run this command regularly if you rarely read your rooms.
+    #[command(
+        before_help = "Examples:\n  unibusctl key backup update",
+        after_help = "Next: unibusctl key backup status"
+    )]
+    Update,
     /// Shows the state of your key backup, and whether this device uploads its decryption keys to the backup
     #[command(
         before_help = "Examples:\n  unibusctl key backup status --json",

@@ -24,9 +24,11 @@ mod people;
 mod publish;
 mod request;
 mod room;
+mod service;
 mod subscribe;
 mod tools;
 mod top;
+mod trust;
 
 use std::ffi::OsString;
 use std::sync::LazyLock;
@@ -66,9 +68,11 @@ pub use people::{UserAddArgs, UserCommand};
 pub use publish::PubArgs;
 pub use request::{ReplyArgs, RequestArgs};
 pub use room::{MemberCommand, RetainArgs, RoomCommand};
+pub use service::{Membership, ServiceCommand, ServiceNewArgs};
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};
 pub use top::{SupportBundleArgs, TopArgs, TopOrder};
+pub use trust::{TrustCommand, TrustExportArgs};
 
 use crate::exit::EXIT_CODES;
 use crate::follow::Followed;
@@ -109,9 +113,9 @@ pub struct Global {
     /// Name of the profile to use. A profile, created with `profile add`, says which cluster to connect to and which
     /// identity file to sign in with
     ///
-    /// Without --profile, the first of these that exists is used: the profile named by $UNIBUS_PROFILE, the profile
-    /// chosen with `profile use`, or the profile named `dev`. Otherwise, if you have only one profile, that profile is
-    /// used.
+    /// Without --profile, the first of these that exists is used: the profile named by $UNIBUS_PROFILE, credentials in
+    /// the environment (see `service new`), the profile chosen with `profile use`, or the profile named `dev`.
+    /// Otherwise, if you have only one profile, that profile is used.
     #[arg(long, global = true, value_name = "NAME", env = "UNIBUS_PROFILE", value_parser = parse::chosen_profile)]
     pub profile: Option<String>,
 
@@ -217,6 +221,14 @@ pub enum Command {
         after_help = "Next: unibusctl room member add SUBJECT USER --role reader"
     )]
     User(UserCommand),
+    /// Creates users for services, with credentials that need no profile and no disk
+    #[command(
+        subcommand,
+        before_help = "Examples:
+  unibusctl service new billing --room jobs.invoices",
+        after_help = "Next: UNIBUS_CREDENTIALS_FILE=NAME.credentials unibusctl whoami"
+    )]
+    Service(ServiceCommand),
     /// Manages grants: access rights on all unencrypted rooms whose names match a filter
     #[command(
         subcommand,
@@ -255,15 +267,24 @@ pub enum Command {
         after_help = "Next: unibusctl whoami"
     )]
     Device(DeviceCommand),
-    /// Backs up and restores your keys for encrypted rooms
+    /// Shares, backs up and restores your keys for encrypted rooms
     #[command(
         subcommand,
         before_help = "Examples:
+  unibusctl key share 5ba1
   unibusctl key backup create
   unibusctl key backup restore < recovery.key",
         after_help = "Next: unibusctl explain SUBJECT SEQUENCE"
     )]
     Key(KeyCommand),
+    /// Exports a trust file, which protects a program without a disk from a lying node
+    #[command(
+        subcommand,
+        before_help = "Examples:
+  unibusctl trust export --encrypted 'jobs.>' --out worker.trust",
+        after_help = "Next: put the file beside the identity file, or name it in UNIBUS_TRUST_FILE"
+    )]
+    Trust(TrustCommand),
     /// Shows the user and device that you are signed in as, and the profile
     ///
     /// With -v it also lists your grants.
@@ -398,11 +419,13 @@ Rooms:
   room         Manages rooms and their members
 People:
   user         Manages the users who may sign in to the cluster
+  service      Creates users for services, with credentials that need no profile and no disk
   grant        Manages grants: access rights on all unencrypted rooms whose names match a filter
   auth         Checks rights: who may do what, and why
   identity     Creates and protects identities: the key files used to sign in
   device       Manages your devices: one for each machine that signs in as you
-  key          Backs up and restores your keys for encrypted rooms
+  key          Shares, backs up and restores your keys for encrypted rooms
+  trust        Exports a trust file, which protects a program without a disk from a lying node
   whoami       Shows the user and device that you are signed in as, and the profile
 Cluster:
   status       Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree

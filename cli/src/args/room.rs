@@ -15,10 +15,14 @@ pub enum RoomCommand {
     ///
     /// Rooms are encrypted and keep their messages forever by default. A room cannot be renamed: its creator signs its
     /// name, which prevents a malicious node from substituting one room for another.
+    ///
+    /// An encrypted room uses keyrings by default: the nodes keep the room's keys, encrypted for each member's devices.
+    /// Any program with a member's identity file can then read the room, even if it starts with an empty disk.
     #[command(
         before_help = "Examples:
   unibusctl room create team.secrets
   unibusctl room create team.notes --share-history
+  unibusctl room create team.board --forward-secret
   unibusctl room create ops.dpkg --plaintext
   unibusctl room create ops.metrics --plaintext --retain-age 7d --retain-bytes 1GiB
   unibusctl room create jobs.in --retain work             # deletes acknowledged messages
@@ -41,14 +45,21 @@ pub enum RoomCommand {
         /// automatically sends that member the decryption keys
         #[arg(long, conflicts_with_all = ["plaintext", "ephemeral"])]
         share_history: bool,
+        /// Keep no keys on the nodes, so that a stolen identity file alone does not decrypt earlier messages
+        ///
+        /// Each device receives a key once, in a letter, and must keep it in its key store. A device must have run
+        /// `unibusctl whoami` before a message is published, and one identity file cannot be used on several machines.
+        #[arg(long, conflicts_with = "plaintext")]
+        forward_secret: bool,
         #[command(flatten)]
         retain: RetainArgs,
     },
-    /// Changes a room's retention and history sharing (room admins only)
+    /// Changes a room's retention, history sharing and kind of keys (room admins only)
     #[command(
         before_help = "Examples:
   unibusctl room update ops.dpkg --retain-age 7d
   unibusctl room update team.secrets --share-history true
+  unibusctl room update jobs.in --keyrings
   unibusctl room update ops.dpkg --retain-bytes 1GiB --retain-messages none",
         after_help = "Next: unibusctl room info SUBJECT"
     )]
@@ -59,6 +70,14 @@ pub enum RoomCommand {
         /// those members cannot read them. The change does not affect messages that are already in the room
         #[arg(long, value_name = "BOOL")]
         share_history: Option<bool>,
+        /// Use keyrings for the messages published from now on, so that an identity file is enough to read them. This
+        /// gives up forward secrecy. Earlier messages still need the key stores of their readers
+        #[arg(long)]
+        keyrings: bool,
+        /// Keep no keys on the nodes for the messages published from now on. Every reader then needs a key store on
+        /// disk. The keyrings of earlier messages stay on the nodes
+        #[arg(long, conflicts_with = "keyrings")]
+        forward_secret: bool,
         #[command(flatten)]
         retain: RetainArgs,
     },
@@ -194,11 +213,12 @@ pub enum MemberCommand {
         #[arg(long, value_enum, default_value_t = RoomRoleArg::Member)]
         role: RoomRoleArg,
     },
-    /// Sends a room member the keys to decrypt the messages that were published before the member joined
+    /// Sends a room member the keys to decrypt earlier messages
     ///
-    /// `room member add` already sends a new member the decryption keys for earlier messages, but only to the devices
-    /// that the member has at that time. Use this command when the member has added another device since then. The room
-    /// must have `--share-history` turned on.
+    /// In a room with keyrings, the member's devices get the keys of the member's own time in the room, which repairs a
+    /// device that lacks some. If the room has `--share-history` turned on, they also get the keys of the messages that
+    /// were published before the member joined. `room member add` already sends those, but only to the devices that the
+    /// member has at that time.
     #[command(
         before_help = "Examples:\n  unibusctl room member share team.notes bob",
         after_help = "Next: unibusctl room member list SUBJECT"
@@ -208,6 +228,10 @@ pub enum MemberCommand {
         subject: Subject,
         /// The member
         user: Handle,
+        /// Also share the messages that the member could read with their key before `user rekey`. This works without
+        /// `--share-history`. Verify the member's new key first, with `device verify`
+        #[arg(long)]
+        earlier_key: bool,
     },
     /// Removes a user from a room, so that they can no longer read it or publish to it
     #[command(

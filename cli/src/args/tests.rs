@@ -49,7 +49,7 @@ fn every_option_has_help_and_none_takes_a_secret() {
             for word in ["password", "passphrase", "secret", "token", "private"] {
                 assert!(!name.contains(word) || takes("FILE"), "{path}: --{name} would put a secret into argv");
             }
-            if name.contains("key") || name.contains("identity") {
+            if (name.contains("key") || name.contains("identity")) && arg.get_action().takes_values() {
                 // The name of a header is no secret.
                 assert!(takes("FILE") || takes("HEADER"), "{path}: --{name} must take a file");
             }

@@ -1,17 +1,18 @@
 //! `agent`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
 use unibus_client::{Client, ErrorCode, Start};
-use unibus_proto::files::{FileError, Identity, Profile};
+use unibus_proto::files::{FileError, Identity, Profile, trust_path};
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, Right, RoomPolicy, UserRole, delivery};
 
 use super::identity::{fill, refused};
+use super::trust;
 use crate::args::{AgentCommand, Global};
 use crate::envelope::{INBOX, Place};
 use crate::exit::{Failure, Result};
@@ -36,6 +37,7 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
     let (client, step) = (&session.client, format!("make the agent {name}"));
     let [inbox, outbox, live] = rooms(name).map_err(Failure::usage)?;
     let path = dir.join(format!("{name}.identity"));
+    let profiles = Store::of_user()?;
     let identity = identity(name, &client.identity().handle, &path)?;
     client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?;
     for (room, persist) in [(&inbox, true), (&outbox, true), (&live, false)] {
@@ -60,14 +62,19 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
     let consumer = INBOX.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
-    let before = &session.chosen.profile;
-    let profile = Profile::new(absolute(&path)?, before.ca.clone(), before.nodes.clone());
-    Store::of_user()?.save(name.as_str(), &profile)?;
+    let profile = Profile::new(absolute(&path)?, ca_file(session, &path)?, session.credentials.nodes().into());
+    profiles.save(name.as_str(), &profile)?;
+    let trust_file = match trust_path(&path) {
+        // An earlier run has written it.
+        earlier if earlier.exists() => Some(earlier.display().to_string()),
+        _ => trust::write_beside(&path, trust::of_new_user(client, agent).await, out),
+    };
     let file = path.display().to_string();
     let value = || {
         json!({
             "name": name.as_str(),
             "identity_file": file,
+            "trust_file": trust_file,
             "profile": name.as_str(),
             "inbox": inbox.as_str(),
             "outbox": outbox.as_str(),
@@ -81,6 +88,18 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
          \"args\": [\"--profile\", \"{name}\", \"mcp\"]}}}}}}"
     ));
     Ok(())
+}
+
+/// The certificate authority file for the agent's profile. If the caller has no profile, it is written beside the
+/// agent's identity file.
+fn ca_file(session: &Session, identity: &Path) -> Result<PathBuf> {
+    if let Some(chosen) = session.chosen {
+        return Ok(chosen.profile.ca.clone());
+    }
+    let path = identity.with_extension("ca.crt");
+    std::fs::write(&path, session.credentials.ca())
+        .map_err(|error| Failure::local(format!("write {}: {error}", path.display())))?;
+    absolute(&path)
 }
 
 fn rooms(name: &Handle) -> std::result::Result<[Subject; 3], String> {

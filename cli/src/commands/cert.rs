@@ -15,7 +15,7 @@ use crate::args::{CertCommand, CertRotateArgs, Global};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
 use crate::profile::Store;
-use crate::session::{During, Session};
+use crate::session::{During, Session, uses_environment};
 use crate::time::{now_ms, rfc3339};
 
 const DAY_MS: u64 = 24 * 3600 * 1_000;
@@ -29,6 +29,11 @@ const LOOK: Duration = Duration::from_millis(200);
 pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
     if let CertCommand::Rotate(args) = command {
         signer::check_plan(&args.plan)?;
+        if uses_environment(global) {
+            let message = "cert rotate: the command updates the certificate authority file of a profile, but the \
+                           credentials come from the environment";
+            return Err(Failure::local(message).remedy("name a profile with --profile"));
+        }
         let profile = Store::of_user()?.choose(global.profile.as_deref())?.profile;
         trust_new_authorities(&args.plan, &profile.ca, out)?;
         return rotate(args, &Session::open(global, out)?.client, out).await;

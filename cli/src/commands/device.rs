@@ -12,6 +12,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList};
 use super::grant::told;
 use super::identity::{check, describe, fill, refused};
 use super::room::hex;
+use super::{key, trust};
 use crate::args::{AboutArgs, DeviceArgs, DeviceCommand, Global};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
@@ -191,12 +192,35 @@ async fn add(client: &Client, path: &Path, about: &AboutArgs, out: Output) -> Re
     }
     let id = device.device_id().to_string();
     let file = path.display().to_string();
-    out.either("device", || json!({ "device": id, "identity_file": file }), || id.clone())?;
+
+    // The device exists from here on, so its file is reported whatever else fails.
+    let sealer = sealer(client.clone())?;
+    let shared = sealer.share_keyrings(device.device_id()).await.during(format!("share keys with device {id}"));
+    let trust_file = trust::write_beside(path, sealer.export_trust().await.during("export the trust file"), out);
+    let keyrings = shared.as_ref().ok().map(|shared| shared.keyrings);
+    let value = || json!({ "device": id, "identity_file": file, "trust_file": trust_file, "keyrings": keyrings });
+    out.either("device", value, || id.clone())?;
+    if let Some(shared) = shared.as_ref().ok().filter(|shared| shared.keyrings + shared.unreadable > 0) {
+        out.hint(key::shared_in_words(shared, device.device_id()));
+    }
+    let (written, files) = match &trust_file {
+        Some(trust_file) => (format!(" and {trust_file}"), "both files into one directory of"),
+        None => (String::new(), "the file to"),
+    };
     out.hint(format!(
-        "wrote {file} (secret, mode 0600)\nnext: move the file to the other machine, and run there: unibusctl \
+        "wrote {file} (secret, mode 0600){written}\nnext: move {files} the other machine, and run there: unibusctl \
          profile add NAME --identity FILE --ca client-ca.crt --node HOST:PORT"
     ));
-    Ok(())
+    shared.map(drop).map_err(|failure| {
+        let remedy = format!("the device was added; to let it read earlier messages, run: unibusctl key share {id}");
+        failure.partly().remedy(remedy)
+    })
+}
+
+/// The caller's device whose id begins with `prefix`.
+pub async fn own_device(client: &Client, prefix: &str, step: &str) -> Result<DeviceId> {
+    let (own, _) = devices(client, &client.identity().handle, step).await?;
+    find(&own, prefix, step)
 }
 
 async fn verify(device: DeviceId, user: Option<&Handle>, global: &Global, out: Output) -> Result<()> {
@@ -228,8 +252,7 @@ async fn end(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output)
     let client = Session::open(global, out)?.client;
     let step = if reason == DeviceEnd::Retired { "retire" } else { "revoke" };
     let identity = client.identity();
-    let (own, _) = devices(&client, &identity.handle, step).await?;
-    let device = find(&own, &args.device, step)?;
+    let device = own_device(&client, &args.device, step).await?;
     if device == identity.device_id() {
         let message = format!(
             "{step} device {device}: this is the device that you are signed in with, and a device cannot disable \

@@ -1,14 +1,12 @@
 //! `node join-token`: admits a host that holds the token as a node. Its keys are signed here, where the plan is; the
 //! nodes only forward the letters.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
 use unibus_client::Client;
 use unibus_proto::files::JoinToken;
-use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{Letter, NodeAdmission, NodeApplication, NodeInfo, NodeState};
 
@@ -27,14 +25,11 @@ const LOOK: Duration = Duration::from_millis(500);
 const START_PATIENCE: Duration = Duration::from_secs(120);
 
 /// Runs `node join-token create`.
-pub async fn create(args: &JoinTokenArgs, client: &Client, ca: &Path, out: Output) -> Result<()> {
+pub async fn create(args: &JoinTokenArgs, client: &Client, ca: &str, out: Output) -> Result<()> {
     signer::check_plan(&args.plan)?;
-    let ca = std::fs::read(ca)
-        .and_then(|bytes| Ok(text::pem(&text::decode(&bytes)?).to_string()))
-        .map_err(|error| Failure::local(format!("certificate authority {}: {error}", ca.display())))?;
     let nodes = client.list_nodes().await.during("make a join token")?.nodes;
     let members = nodes.into_iter().filter(|node| matches!(node.state(), NodeState::Voter | NodeState::Draining));
-    let token = JoinToken::generate(ca, members.map(|node| node.client_address).collect(), fill);
+    let token = JoinToken::generate(ca.into(), members.map(|node| node.client_address).collect(), fill);
     // The token is valid from now on.
     client.attend_enrollment(token.id, None).await.during("make a join token")?;
     hand_over(&token, args, out)?;

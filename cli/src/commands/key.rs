@@ -1,9 +1,11 @@
 //! `key`.
 
 use serde_json::json;
-use unibus_client::e2e::{BackupStatus, RecoveryKey, Sealer};
-use unibus_client::{ErrorCode, TokioPlatform};
+use unibus_client::e2e::{BackupStatus, RecoveryKey, Sealer, SharedKeyrings};
+use unibus_client::{Client, ErrorCode, TokioPlatform};
+use unibus_proto::id::DeviceId;
 
+use super::device::own_device;
 use crate::args::{Global, KeyBackupCommand, KeyCommand};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
@@ -13,7 +15,44 @@ use crate::time::rfc3339;
 
 /// Runs a command of `key`.
 pub async fn run(command: &KeyCommand, global: &Global, out: Output) -> Result<()> {
-    let KeyCommand::Backup(command) = command;
+    match command {
+        KeyCommand::Backup(command) => backup(command, global, out).await,
+        KeyCommand::Share(args) => share(Session::open(global, out)?.client, &args.device, out).await,
+    }
+}
+
+async fn share(client: Client, prefix: &str, out: Output) -> Result<()> {
+    let step = "share keys with";
+    let device = own_device(&client, prefix, step).await?;
+    let shared = sealer(client)?.share_keyrings(device).await.during(format!("{step} device {device}"))?;
+    let value = || {
+        json!({
+            "device": device.to_string(),
+            "rooms": shared.rooms,
+            "keyrings": shared.keyrings,
+            "unreadable": shared.unreadable,
+        })
+    };
+    out.either("shared_keyrings", value, || format!("{device}\t{}", shared.keyrings))?;
+    out.hint(shared_in_words(&shared, device));
+    Ok(())
+}
+
+/// Describes the keyrings that a device of the same user was given.
+pub fn shared_in_words(shared: &SharedKeyrings, device: DeviceId) -> String {
+    let keyrings = count(shared.keyrings as u64, "keyring");
+    let given = format!("shared {keyrings} of {} with the device", count(shared.rooms as u64, "room"));
+    if shared.unreadable == 0 {
+        return given;
+    }
+    format!(
+        "{given}; this device cannot open {} itself; if another of your devices reads those messages, run there: \
+         unibusctl key share {device}",
+        count(shared.unreadable as u64, "other keyring")
+    )
+}
+
+async fn backup(command: &KeyBackupCommand, global: &Global, out: Output) -> Result<()> {
     let open = || Session::open(global, out).and_then(|session| sealer(session.client));
     match command {
         KeyBackupCommand::Create { replace } => create(&open()?, *replace, out).await,
@@ -22,6 +61,7 @@ pub async fn run(command: &KeyCommand, global: &Global, out: Output) -> Result<(
             let key = recovery_key()?;
             restore(&open()?, &key, out).await
         }
+        KeyBackupCommand::Update => update(&open()?, out).await,
         KeyBackupCommand::Status => status(&open()?, out).await,
     }
 }
@@ -73,6 +113,20 @@ async fn restore(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output)
         return Err(Failure::of_code(ErrorCode::Corrupt, message).remedy("check the nodes: unibusctl verify"));
     }
     Ok(())
+}
+
+async fn update(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
+    let step = "update the backup";
+    match sealer.backup().await.during(step)? {
+        Some(backup) if backup.missing.is_some() => {}
+        Some(_) => {
+            return Err(Failure::local(format!("{step}: this device does not add its keys to the backup"))
+                .remedy("unibusctl key backup restore < recovery.key"));
+        }
+        None => return Err(Failure::local(format!("{step}: there is none")).remedy("unibusctl key backup create")),
+    }
+    sealer.update_backup().await.during(step)?;
+    status(sealer, out).await
 }
 
 async fn status(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {

@@ -27,8 +27,8 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
             }
             Ok(())
         }
-        MemberCommand::Share { subject, user } => {
-            let given = bus(client)?.share_history(subject.as_str(), user.as_str()).await;
+        MemberCommand::Share { subject, user, earlier_key } => {
+            let given = bus(client)?.keys().share_with_member(subject, user, *earlier_key).await;
             let given = given.during(sharing(subject, user))?.ok_or_else(|| {
                 Failure::of_code(
                     ErrorCode::Forbidden,

@@ -32,12 +32,14 @@ mod publish;
 mod range;
 mod request;
 mod room;
+mod service;
 mod signer;
 mod sink;
 mod status;
 mod subscribe;
 mod support_bundle;
 mod top;
+mod trust;
 mod user;
 mod verify;
 
@@ -77,11 +79,13 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Agent(command) => agent::run(command, global, out).await?,
         Command::Room(command) => room::run(command, global, out).await?,
         Command::User(command) => return user::run(command, global, out).await,
+        Command::Service(command) => Box::pin(service::run(command, global, out)).await?,
         Command::Grant(command) => return grant::run(command, global, out).await,
         Command::Auth(command) => return grant::explain(command, global, out).await,
         Command::Identity(command) => identity::run(command, out)?,
         Command::Device(command) => return device::run(command, global, out).await,
         Command::Key(command) => key::run(command, global, out).await?,
+        Command::Trust(command) => trust::run(command, global, out).await?,
         Command::Whoami => user::whoami(global, out).await?,
         Command::Node(command) => node::run(command, global, out).await?,
         Command::Status(args) => status::run(args, global, out).await?,

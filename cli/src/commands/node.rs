@@ -37,7 +37,7 @@ const HEAD: [Column<'_>; 9] = [
 
 /// Runs a `node` command.
 pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<()> {
-    let Session { client, chosen } = Session::open(global, out)?;
+    let Session { client, credentials, .. } = Session::open(global, out)?;
     match command {
         NodeCommand::List { all } => list(&client.list_nodes().await.during("list nodes")?, *all, out),
         NodeCommand::Add(NodeArgs { which: node, no_wait }) => {
@@ -45,7 +45,7 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
             finish(&client, added, *no_wait, out).await
         }
         NodeCommand::JoinToken(JoinTokenCommand::Create(args)) => {
-            join_token::create(args, &client, &chosen.profile.ca, out).await
+            join_token::create(args, &client, credentials.ca(), out).await
         }
         NodeCommand::Drain(NodeArgs { which: node, no_wait }) => {
             let drained = client.drain_node(node).await.during(format!("drain node {node}"))?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use unibus_client::ProfileNodes;
+use unibus_client::{Credentials, ProfileNodes};
 use unibus_proto::files::{Profile, whose};
 use unibus_proto::id::Handle;
 use unibus_proto::input::{address, text};
@@ -13,9 +13,13 @@ use crate::exit::{Failure, Result};
 use crate::output::{FIELDS, Output};
 use crate::passphrase;
 use crate::profile::{Store, absolute};
+use crate::session::{Session, uses_environment};
 
 /// Runs a command of `profile`.
 pub fn run(command: &ProfileCommand, global: &Global, out: Output) -> Result<()> {
+    if matches!(command, ProfileCommand::Show { name: None }) && uses_environment(global) {
+        return show_environment(Session::prepare(global)?.credentials, out);
+    }
     let store = Store::of_user()?;
     match command {
         ProfileCommand::Add(args) => add(&store, args, out),
@@ -72,6 +76,7 @@ fn check_authority(path: &Path) -> Result<()> {
 
 fn list(store: &Store, global: &Global, out: Output) -> Result<()> {
     let used = store.choose_name(global.profile.as_deref())?.map(|(name, _)| name);
+    let used = used.filter(|_| !uses_environment(global));
     let mut rows = Vec::new();
     let mut objects = Vec::new();
     for name in store.names()? {
@@ -117,6 +122,33 @@ fn show(store: &Store, name: Option<&str>, global: &Global, out: Output) -> Resu
             row("identity", chosen.profile.identity.display().to_string()),
             row("ca", chosen.profile.ca.display().to_string()),
             row("file", store.path(&chosen.name).display().to_string()),
+        ],
+    )
+}
+
+/// Shows the credentials from the environment, which take the place of a profile.
+fn show_environment(credentials: &Credentials, out: Output) -> Result<()> {
+    let handle = credentials.identity().handle.as_str();
+    let key_store = credentials.key_store().map_or_else(|| "memory".into(), |dir| dir.display().to_string());
+    if out.json {
+        let object = json!({
+            "name": null,
+            "source": "environment",
+            "credentials": credentials.source(),
+            "handle": handle,
+            "nodes": credentials.nodes(),
+            "key_store": key_store,
+        });
+        return out.object("profile", object);
+    }
+    let row = |name: &str, value: String| vec![name.to_owned(), value];
+    out.table(
+        &FIELDS,
+        &[
+            row("credentials", credentials.source().into()),
+            row("signs in as", handle.into()),
+            row("nodes", credentials.nodes().join(",")),
+            row("key store", key_store),
         ],
     )
 }

@@ -1,9 +1,9 @@
 //! `room`.
 
 use serde_json::{Value, json};
-use unibus_client::{Client, PurgeBefore};
+use unibus_client::{Client, PurgeBefore, RoomSettings};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -24,14 +24,15 @@ const HEAD: [Column<'_>; 7] =
 /// Runs a command of `room`.
 pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<()> {
     match command {
-        RoomCommand::Create { subject, plaintext, ephemeral, share_history, retain } => {
+        RoomCommand::Create { subject, plaintext, ephemeral, share_history, forward_secret, retain } => {
             let (encrypt, persist, share_history) = (!plaintext, !ephemeral, *share_history);
             let policy = RoomPolicy { encrypt, persist, share_history, ..RoomPolicy::default() };
             let until_acked = retain.retain_work.unwrap_or_default();
-            create(subject, with_retention(policy, *retain), until_acked, global, out).await
+            create(subject, with_retention(policy, *retain), until_acked, *forward_secret, global, out).await
         }
-        RoomCommand::Update { subject, share_history, retain } => {
-            update(subject, *share_history, *retain, global, out).await
+        RoomCommand::Update { subject, share_history, keyrings, forward_secret, retain } => {
+            let keyrings = (*keyrings || *forward_secret).then_some(*keyrings);
+            update(subject, *share_history, keyrings, *retain, global, out).await
         }
         RoomCommand::List { filter, limit, all } => {
             let with_own = *all || filter.as_ref().is_some_and(names_own);
@@ -45,12 +46,23 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
     }
 }
 
-async fn create(subject: &Subject, policy: RoomPolicy, until_acked: bool, global: &Global, out: Output) -> Result<()> {
+async fn create(
+    subject: &Subject,
+    policy: RoomPolicy,
+    until_acked: bool,
+    forward_secret: bool,
+    global: &Global,
+    out: Output,
+) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let made = match until_acked {
-        true => client.create_work_room(subject, policy).await,
-        false => client.create_room(subject, policy).await,
-    };
+    let mut settings = RoomSettings::new(policy);
+    if until_acked {
+        settings = settings.until_acked(true);
+    }
+    if forward_secret {
+        settings = settings.keyrings(false);
+    }
+    let made = client.create_room_with(subject, settings).await;
     let made = made.during(format!("create room {subject}")).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room info {subject}"));
@@ -58,16 +70,23 @@ async fn create(subject: &Subject, policy: RoomPolicy, until_acked: bool, global
         failure
     })?;
     out.either("room", || describe(&made.room), || subject.to_string())?;
+    if policy.encrypt && !forward_secret && !made.room.keyrings {
+        out.hint(format!(
+            "note: the room is forward-secret, because not every node supports keyrings yet, so each reader needs a \
+             key store on disk; once all nodes are upgraded, run: unibusctl room update {subject} --keyrings"
+        ));
+    }
     let next = match (policy.encrypt, policy.persist) {
         (true, _) => {
             let history = match policy.share_history {
                 true => "both new and earlier messages",
                 false => "the messages published from then on",
             };
-            format!(
-                "unibusctl room member add {subject} USER; that user can then read {history}, after running \
-                 `unibusctl whoami` once on each of their devices"
-            )
+            let condition = match made.room.keyrings {
+                true => "",
+                false => ", after running `unibusctl whoami` once on each of their devices",
+            };
+            format!("unibusctl room member add {subject} USER; that user can then read {history}{condition}")
         }
         (_, true) => format!("unibusctl pub {subject} --lines < FILE"),
         (_, false) => format!("unibusctl sub {subject}, and in another terminal: unibusctl pub {subject} MESSAGE"),
@@ -82,29 +101,49 @@ async fn create(subject: &Subject, policy: RoomPolicy, until_acked: bool, global
 async fn update(
     subject: &Subject,
     share_history: Option<bool>,
+    keyrings: Option<bool>,
     retain: RetainArgs,
     global: &Global,
     out: Output,
 ) -> Result<()> {
-    if retain == RetainArgs::default() && share_history.is_none() {
+    if retain == RetainArgs::default() && share_history.is_none() && keyrings.is_none() {
         return Err(Failure::usage(
-            "room update: no setting to change was given; add at least one of --share-history, --retain, \
-             --retain-age, --retain-bytes or --retain-messages",
+            "room update: no setting to change was given; add at least one of --share-history, --keyrings, \
+             --forward-secret, --retain, --retain-age, --retain-bytes or --retain-messages",
         ));
     }
     let client = Session::open(global, out)?.client;
-    let change = |policy: RoomPolicy| {
-        let share_history = share_history.unwrap_or(policy.share_history);
-        with_retention(RoomPolicy { share_history, ..policy }, retain)
+    let step = format!("update room {subject}");
+    if keyrings.is_some() && !client.room(subject).await.during(&step)?.policy.is_some_and(|policy| policy.encrypt) {
+        let message = format!("{step}: the room is plaintext and has no keys; encryption cannot be turned on later");
+        return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("unibusctl room create ANOTHER_SUBJECT"));
+    }
+    let change = |mut settings: RoomSettings| {
+        let share_history = share_history.unwrap_or(settings.policy.share_history);
+        settings.policy = with_retention(RoomPolicy { share_history, ..settings.policy }, retain);
+        if let Some(until_acked) = retain.retain_work {
+            settings = settings.until_acked(until_acked);
+        }
+        if let Some(keyrings) = keyrings {
+            settings = settings.keyrings(keyrings);
+        }
+        settings
     };
-    let done = match retain.retain_work {
-        Some(until_acked) => client.update_work_room(subject, until_acked, change).await,
-        None => client.update_room_policy(subject, change).await,
-    };
-    let done = done.during(format!("update room {subject}"))?;
+    let done = client.update_room_with(subject, change).await.during(step)?;
     let room = done.room.unwrap_or_default();
     let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
     out.either("room", || describe(&room), || format!("{subject}\t{kept}"))?;
+    match keyrings {
+        Some(true) => out.hint(
+            "new messages use keyrings, so a member's identity file is enough to read them; earlier messages still \
+             need the key stores of their readers",
+        ),
+        Some(false) => out.hint(
+            "new messages are forward-secret, so each reader needs a key store on disk; the keyrings of earlier \
+             messages stay on the nodes",
+        ),
+        None => {}
+    }
     out.hint(format!(
         "the change is in effect from sequence {} of room {subject}, and is fsynced on a majority of the nodes; the \
          room's retention is now: {kept}\nnext: unibusctl room info {subject}",
@@ -296,28 +335,56 @@ async fn list(
 
 async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     let room = client.room(subject).await.during(format!("room {subject}"))?;
+    let letter_readers = letter_readers(client, subject, &room, out).await?;
     if out.json {
-        return out.object("room", describe(&room));
+        let reader =
+            |(user, device): &(Handle, DeviceId)| json!({ "user": user.as_str(), "device": device.to_string() });
+        let mut value = describe(&room);
+        value["letter_readers"] = letter_readers.map(|readers| readers.iter().map(reader).collect::<Vec<_>>()).into();
+        return out.object("room", value);
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
-    out.table(
-        &FIELDS,
-        &[
-            row("subject", room.subject.clone()),
-            row("id", room_id(&room)),
-            row("policy", policy_words(&room)),
-            row("your role", role_name(room.own_role()).into()),
-            row("kept", retention_words(&room.policy.unwrap_or_default(), room.until_acked)),
-            row("floor", room.floor.to_string()),
-            row("head", room.head.to_string()),
-            row("size", bytes(room.size_bytes)),
-            row("members", room.members.to_string()),
-            row("roster height", room.roster_height.to_string()),
-            row("shard", format!("s{}", room.shard)),
-            row("leader", if room.leader == 0 { "none".into() } else { format!("node {}", room.leader) }),
-            row("created", rfc3339(room.created_ms)),
-        ],
-    )
+    let mut rows = vec![
+        row("subject", room.subject.clone()),
+        row("id", room_id(&room)),
+        row("policy", policy_words(&room)),
+        row("your role", role_name(room.own_role()).into()),
+        row("kept", retention_words(&room.policy.unwrap_or_default(), room.until_acked)),
+        row("floor", room.floor.to_string()),
+        row("head", room.head.to_string()),
+        row("size", bytes(room.size_bytes)),
+        row("members", room.members.to_string()),
+        row("roster height", room.roster_height.to_string()),
+        row("shard", format!("s{}", room.shard)),
+        row("leader", if room.leader == 0 { "none".into() } else { format!("node {}", room.leader) }),
+        row("created", rfc3339(room.created_ms)),
+    ];
+    rows.extend(kind_of_keys(&room).map(|kind| row("keys", kind.into())));
+    for (user, device) in letter_readers.unwrap_or_default() {
+        rows.push(row("letters to", format!("device {device} of {user}, which uses a client without keyrings")));
+    }
+    out.table(&FIELDS, &rows)
+}
+
+/// The devices that still get letters in a room with keyrings; `None` in other rooms, or if they cannot be listed.
+async fn letter_readers(
+    client: &Client,
+    subject: &Subject,
+    room: &Room,
+    out: Output,
+) -> Result<Option<Vec<(Handle, DeviceId)>>> {
+    if !room.keyrings || room.own_role() == RoomRole::Unspecified {
+        return Ok(None);
+    }
+    // People ask for this page when a room does not work, so the rest of it is shown in any case.
+    let found = sealer(client.clone())?.letter_readers(subject).await;
+    Ok(found.inspect_err(|error| out.hint(format!("cannot list the devices that get letters: {}", error.message))).ok())
+}
+
+/// The way in which the keys of a room reach its readers; `None` for a plaintext room.
+fn kind_of_keys(room: &Room) -> Option<&'static str> {
+    let kind = if room.keyrings { "keyrings" } else { "forward-secret" };
+    room.policy.is_some_and(|policy| policy.encrypt).then_some(kind)
 }
 
 /// The JSON shape of a room.
@@ -339,6 +406,7 @@ fn describe(room: &Room) -> Value {
                 "until_acked": room.until_acked,
             },
         },
+        "keys": kind_of_keys(room),
         "shard": room.shard,
         "floor": room.floor,
         "head": room.head,

@@ -105,8 +105,8 @@ async fn collect(bundle: &mut Bundle, time: &str, global: &Global, out: Output) 
             return bundle.lacks("everything from the cluster", &failure);
         }
     };
-    about["profile"] = session.chosen.name.as_str().into();
-    about["addresses"] = session.chosen.profile.nodes.clone().into();
+    about["profile"] = session.chosen.map(|chosen| chosen.name.as_str()).into();
+    about["addresses"] = session.credentials.nodes().into();
     let client = session.client;
     let answer = client.status(None).await.during("status");
     let found = match answer {

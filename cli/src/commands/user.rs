@@ -236,17 +236,21 @@ async fn be_ready(client: &Client) -> Result<()> {
 pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     let session = Session::open(global, out)?;
     let me = session.client.who_am_i().await.during("whoami")?;
-    // Publishes one-time keys, so that a user who joins an encrypted room next can be sent its keys, even if they
-    // never used one.
+    // Publishes one-time keys, so that a user who joins an encrypted room next can be sent its keys in letters, even
+    // if they never used one.
     if let Err(failure) = be_ready(&session.client).await {
         out.hint(format!(
-            "this device cannot receive the keys of encrypted rooms yet, because it could not publish its own public \
-             keys; run `unibusctl whoami` again to retry. The cause was: {}",
+            "this device cannot receive the keys of forward-secret rooms yet, because it could not publish its own \
+             public keys; run `unibusctl whoami` again to retry. The cause was: {}",
             failure.message
         ));
     }
-    let others = sealer(session.client.clone())?.replaced_keys().await.during("whoami")?;
-    let (chosen, identity) = (&session.chosen, session.client.identity());
+    let others = sealer(session.client.clone())?.replaced_keys().await.unwrap_or_else(|error| {
+        out.hint(format!("cannot list the users whose keys were replaced: {}", error.message));
+        Vec::new()
+    });
+    let chosen = session.chosen;
+    let identity = session.client.identity();
     let fingerprint = identity.public_card().fingerprint();
     let user = session.client.user(&identity.handle).await.during("whoami")?;
     let key_change = key_change(&user);
@@ -272,9 +276,10 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
                 "token_expires": rfc3339(me.expires_ms),
                 "node_id": me.node_id,
                 "cluster_id": session.client.cluster_id().to_string(),
-                "profile": chosen.name,
-                "profile_source": chosen.source.as_str(),
-                "identity_file": chosen.profile.identity.display().to_string(),
+                "profile": chosen.map(|chosen| &chosen.name),
+                "profile_source": chosen.map_or("environment", |chosen| chosen.source.as_str()),
+                "identity_file": chosen.map(|chosen| chosen.profile.identity.display().to_string()),
+                "credentials": session.credentials.source(),
             }),
         );
     }
@@ -288,9 +293,14 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         row("cluster", session.client.cluster_id().to_string()),
         row("answered by", format!("node {}", me.node_id)),
         row("token expires", rfc3339(me.expires_ms)),
-        row("profile", format!("{} (by {})", chosen.name, chosen.source.as_str())),
-        row("identity", chosen.profile.identity.display().to_string()),
     ];
+    match chosen {
+        Some(chosen) => rows.extend([
+            row("profile", format!("{} (by {})", chosen.name, chosen.source.as_str())),
+            row("identity", chosen.profile.identity.display().to_string()),
+        ]),
+        None => rows.push(row("credentials", session.credentials.source().into())),
+    }
     rows.extend(key_change.map(|change| row("key replaced", replaced(&change))));
     rows.extend(others.iter().map(|(user, key)| {
         let since = format!("{user} has another key now; {} signed the change on {}", key.by, rfc3339(key.at_ms));

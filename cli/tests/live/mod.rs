@@ -2,6 +2,8 @@
 
 mod bus;
 mod consume;
+mod credentials;
+mod keyrings;
 mod lines;
 mod rooms;
 mod slow_line;

@@ -26,7 +26,7 @@ fn ends_with_its_reader_and_with_its_time() {
 #[test]
 fn bodies_that_are_left_out_are_said() {
     let node = Node::start();
-    node.ok("room create team.secrets");
+    node.ok("room create team.secrets --forward-secret");
     node.ok("pub team.secrets secret");
     node.ok("device add --out d2.identity");
     let address =

@@ -5,7 +5,6 @@
 //! told.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::time::Instant;
 
 use futures::FutureExt;
@@ -25,9 +24,8 @@ use super::{REPORT, is_stream};
 use crate::args::{BackupExtractArgs, Global};
 use crate::commands::origin::{Origin, place};
 use crate::exit::{Failure, Result};
-use crate::key_store;
 use crate::output::{Output, count, thousands};
-use crate::session::{During, Session, bus};
+use crate::session::{During, Session, bus, with_keys};
 
 /// Headers of the messages in the new room.
 const RESTORED: Origin =
@@ -73,14 +71,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
 
 /// Opens the importer of the new room. A plaintext room works without a usable key store.
 async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
-    let bus = bus(client.clone())?;
-    let open = |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed();
-    let open_with = |keys: PathBuf| open(bus.clone().keys_in(keys));
-    let opened = match open(bus.clone()).await {
-        Err(error) => key_store::do_without(client, new, error, open_with).await,
-        opened => opened,
-    };
-    opened.during(format!("publish to {new}"))
+    with_keys(client, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed()).await
 }
 
 fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {

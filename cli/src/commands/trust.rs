@@ -1,0 +1,109 @@
+//! `trust`, and the trust files that other commands write for new identities.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use serde_json::json;
+use unibus_client::e2e::Trust;
+use unibus_client::{Client, Unibus};
+use unibus_proto::files::trust_path;
+use unibus_proto::input::text;
+use unibus_proto::signed::sha256;
+
+use crate::args::{Global, TrustCommand, TrustExportArgs};
+use crate::exit::{Failure, Result};
+use crate::output::Output;
+use crate::random::random_word;
+use crate::session::{During, Session, sealer};
+
+const STEP: &str = "export the trust file";
+
+/// Runs a command of `trust`.
+pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result<()> {
+    let TrustCommand::Export(args) = command;
+    export(args, Session::open(global, out)?.client, out).await
+}
+
+async fn export(args: &TrustExportArgs, client: Client, out: Output) -> Result<()> {
+    if let Some(path) = &args.out {
+        check_replaceable(path)?;
+    }
+    let sealer = sealer(client.clone())?;
+    let mut trust = sealer.export_trust().await.during(STEP)?;
+    let mut creators = Vec::new();
+    for user in &args.creator {
+        // The key that this device knows counts, whatever a node says now.
+        creators.push(match sealer.known(user).await.during(STEP)? {
+            Some(known) => known.fingerprint,
+            None => sha256(&client.user(user).await.during(format!("{STEP}: --creator {user}"))?.user_key),
+        });
+    }
+    for filter in &args.encrypted {
+        trust.require_encryption(filter.clone(), creators.clone());
+    }
+
+    let text = trust.to_text();
+    let Some(path) = &args.out else {
+        return out.either("trust", || json!({ "trust": text }), || text.trim_end().into());
+    };
+    write(path, &text)?;
+    let file = path.display().to_string();
+    out.either("trust", || json!({ "trust_file": file }), || file.clone())
+}
+
+/// The trust of a user whom `creator` has just added, as the client `user` of that user.
+///
+/// The new user's rooms are checked against the pins of `creator`, so that a node cannot use the first contact of the
+/// new identity to show it other rooms.
+pub async fn of_new_user(creator: &Client, user: Client) -> Result<Trust> {
+    let known = sealer(creator.clone())?.export_trust().await.during(STEP)?;
+    Unibus::from_client(user).keys_in_memory().trusting(known).keys().export_trust().await.during(STEP)
+}
+
+/// Writes the trust file beside a new identity file, and returns its path. A failure is only a warning, because the
+/// identity exists by now and works without the file.
+pub fn write_beside(identity: &Path, trust: Result<Trust>, out: Output) -> Option<String> {
+    let path = trust_path(identity);
+    let written = trust.and_then(|trust| match path.exists() {
+        true => Err(Failure::local("the file exists already and was not overwritten")),
+        false => write(&path, &trust.to_text()),
+    });
+    let file = path.display().to_string();
+    match written {
+        Ok(()) => return Some(file),
+        Err(failure) => out.hint(format!(
+            "warning: the trust file {file} was not written: {}; to write it, move any existing file away, sign in \
+             as that user and run: unibusctl trust export --out {file}",
+            failure.message
+        )),
+    }
+    None
+}
+
+/// Refuses to replace anything but a trust file, such as an identity file whose name was completed by mistake.
+fn check_replaceable(path: &Path) -> Result<()> {
+    let why = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Ok(text) if text.is_empty() || Trust::parse(&text).is_ok() => return Ok(()),
+        Ok(_) => "the file exists and is not a trust file".into(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::local(format!("{STEP}: {}: {why}", path.display()))
+        .remedy("choose another name, or move the existing file away"))
+}
+
+/// Writes a file atomically, so that a program that starts meanwhile never reads a part of it.
+fn write(path: &Path, text: &str) -> Result<()> {
+    let fresh = path.with_added_extension(format!("{}.tmp", random_word()));
+    let attempt = || -> io::Result<()> {
+        let mut file = OpenOptions::new().write(true).create_new(true).open(&fresh)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&fresh, path)
+    };
+    attempt().map_err(|error| {
+        fs::remove_file(&fresh).ok();
+        Failure::local(format!("write {}: {error}", path.display()))
+    })
+}

@@ -1,0 +1,143 @@
+//! Tests of services that have only their credentials: no profile, no home and no key store.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use serde_json::Value;
+use unibus_client::{Credentials, ErrorCode, Unibus};
+
+use crate::node::{Node, Said};
+
+/// Defines `svc`, which runs `unibusctl` in an empty directory with only the bundle of the service `billing`.
+const SERVICE: &str = r#"mkdir -p empty; svc() (
+    line=$(cat billing.credentials); cd empty
+    unset HOME XDG_CONFIG_HOME XDG_DATA_HOME
+    UNIBUS_CREDENTIALS=$line TMPDIR=$PWD unibusctl "$@"
+)"#;
+
+/// A cluster with the encrypted room `jobs.in`, of which the service `billing` is a member.
+fn with_service() -> Node {
+    let node = Node::start();
+    node.ok("room create jobs.in");
+    assert_eq!(node.ok("service new billing --room jobs.in"), "billing.credentials\n");
+    node
+}
+
+fn shell(node: &Node, line: &str) -> Said {
+    node.shell(&format!("{SERVICE}; {line}"))
+}
+
+fn ok(node: &Node, line: &str) -> String {
+    let said = shell(node, line);
+    assert_eq!(said.code, Some(0), "{line}: {}", said.err);
+    said.out
+}
+
+fn fails(node: &Node, line: &str, code: i32, expected: &str) {
+    let said = shell(node, line);
+    assert!(said.code == Some(code) && said.err.contains(expected), "{line}: {said:?}");
+}
+
+#[test]
+fn a_worker_without_a_home_does_the_jobs_of_a_sender_that_has_exited() {
+    let node = with_service();
+    ok(&node, "printf 'one\\ntwo\\n' | u pub jobs.in --lines");
+
+    ok(&node, "svc consumer put jobs.in w --from earliest");
+    assert_eq!(ok(&node, "svc consume jobs.in w --until-empty -- cat"), "one\ntwo\n");
+
+    ok(&node, "echo three | svc pub jobs.in");
+    assert_eq!(node.ok("sub jobs.in --from earliest --until-end --raw"), "one\ntwo\nthree\n");
+    assert_eq!(fs::read_dir(node.path().join("empty")).unwrap().count(), 0);
+}
+
+#[test]
+fn two_replicas_of_one_identity_both_read_and_write() {
+    let node = with_service();
+
+    ok(&node, "seq 1 20 | svc pub jobs.in --lines & first=$!; seq 21 40 | svc pub jobs.in --lines && wait $first");
+
+    let read = "svc sub jobs.in --from earliest --until-end --raw";
+    ok(&node, &format!("{read} > a & first=$!; {read} > b && wait $first"));
+    ok(&node, "cmp a b && sort -n a | cmp - <(seq 40)");
+}
+
+#[test]
+fn a_named_profile_wins_over_the_environment_and_the_default_profile_loses() {
+    let node = with_service();
+    let user = |line: &str| serde_json::from_str::<Value>(&ok(&node, line)).unwrap()["user"].clone();
+    let file = "UNIBUS_CREDENTIALS_FILE=billing.credentials";
+
+    assert_eq!(user(&format!("{file} u whoami --json")), "billing");
+    assert_eq!(user("UNIBUS_CREDENTIALS_COMMAND='cat billing.credentials' u whoami --json"), "billing");
+    assert_eq!(user(&format!("{file} u --profile dev whoami --json")), "alice");
+    assert_eq!(user(&format!("{file} UNIBUS_PROFILE=dev u whoami --json")), "alice");
+    assert!(ok(&node, "svc profile show").contains("billing"));
+    fails(&node, "UNIBUS_CREDENTIALS= u whoami", 4, "UNIBUS_CREDENTIALS is set, but empty");
+}
+
+#[test]
+fn service_new_changes_nothing_on_bad_input() {
+    let node = Node::start();
+    node.ok("room create jobs.in");
+    ok(&node, "echo mine > taken");
+
+    fails(&node, "u service new billing --room jobs.in --room no.room", 1, "no.room");
+    fails(&node, "u service new billing --room jobs.in:owner", 2, "expected reader, member or admin");
+    fails(&node, "u service new billing --room jobs.in --room jobs.in:reader", 2, "twice");
+    fails(&node, "u service new billing --out taken", 1, "was not overwritten");
+    fails(&node, "u service new alice", 1, "user alice exists already");
+
+    assert!(!node.ok("user list").contains("billing"));
+    assert_eq!(ok(&node, "cat taken; find . -name '*.credentials'"), "mine\n");
+}
+
+#[test]
+fn a_second_run_of_service_new_keeps_the_bundle_and_adds_rooms() {
+    let node = with_service();
+    let path = node.path().join("billing.credentials");
+    let first = fs::read_to_string(&path).unwrap();
+    assert_eq!(first.lines().count(), 1);
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    node.ok("room create jobs.done");
+
+    fails(&node, "u service new billing --room jobs.in --room jobs.done:reader", 0, "billing exists already");
+
+    assert_eq!(fs::read_to_string(&path).unwrap(), first);
+    assert!(node.ok("room member list jobs.done").contains("billing\treader"));
+    fails(&node, "u service new billing --out -", 1, "cannot be recovered");
+}
+
+#[test]
+fn refused_credentials_name_their_source_and_a_remedy_that_works() {
+    let node = with_service();
+    node.ok("user revoke billing --yes");
+    fails(&node, "svc whoami", 4, "the credentials from UNIBUS_CREDENTIALS");
+    fails(&node, "svc whoami", 4, "unibusctl user reinstate billing");
+    node.ok("user reinstate billing");
+    ok(&node, "svc whoami");
+
+    let other = Node::start();
+    let profile: Value = serde_json::from_str(&other.ok("profile show --json")).unwrap();
+    let line = format!("UNIBUS_NODES={} svc whoami --timeout 2s", profile["nodes"][0]);
+    fails(&node, &line, 5, "credentials that were made for the cluster");
+}
+
+#[test]
+fn the_sdk_signs_in_with_a_printed_bundle() {
+    let node = Node::start();
+    node.ok("room create jobs.in");
+    let credentials = Credentials::from_bundle(&node.ok("service new billing --room jobs.in --out -")).unwrap();
+    node.ok("pub jobs.in hello");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+
+    let message = runtime.block_on(async {
+        let bus = Unibus::from_credentials(&credentials).await.unwrap();
+        bus.subscribe("jobs.in").from_earliest().await.unwrap().next().await.unwrap().unwrap()
+    });
+    assert_eq!(message.body, "hello");
+
+    node.ok("user revoke billing --yes");
+    let error = runtime.block_on(Unibus::from_credentials(&credentials)).err().unwrap();
+    assert!(error.code == ErrorCode::Forbidden && error.message.contains("credential bundle"), "{error}");
+}

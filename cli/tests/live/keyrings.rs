@@ -1,0 +1,121 @@
+//! Tests of rooms with keyrings, in which an identity file is enough to read.
+
+use serde_json::Value;
+
+use crate::node::Node;
+
+const READ: &str = "sub team.notes --from earliest --until-end --raw";
+
+fn json(node: &Node, line: &str) -> Value {
+    serde_json::from_str(&node.ok(&format!("{line} --json"))).unwrap()
+}
+
+/// Adds a profile for the identity file NAME.identity.
+fn add_profile(node: &Node, name: &str) {
+    let address = &json(node, "profile show dev")["nodes"][0];
+    node.ok(&format!("profile add {name} --identity {name}.identity --ca plan/n1/client-ca.crt --node {address}"));
+}
+
+#[test]
+fn a_member_who_has_never_signed_in_reads_what_was_published_meanwhile() {
+    let node = Node::start();
+    node.ok("identity new bob && u user add bob --key bob.pub");
+    node.ok("room create team.notes && u pub team.notes before");
+    node.ok("room member add team.notes bob && u pub team.notes after");
+
+    add_profile(&node, "bob");
+
+    assert_eq!(node.shell(&format!("u --profile bob {READ}")).out, "after");
+}
+
+#[test]
+fn a_new_device_reads_the_backlog_and_gets_a_trust_file() {
+    let node = Node::start();
+    node.ok("room create team.notes && u pub team.notes earlier");
+
+    let added = json(&node, "device add --out laptop.identity");
+    add_profile(&node, "laptop");
+
+    assert_eq!(added["trust_file"], "laptop.trust");
+    assert_eq!(node.ok(&format!("--profile laptop {READ}")), "earlier");
+    assert_eq!(json(&node, &format!("key share {}", added["device"]))["unreadable"], 0);
+
+    let said = node.shell("echo damaged > laptop.trust; u --profile laptop whoami");
+    assert!(said.code == Some(1) && said.err.contains("laptop.trust"), "{said:?}");
+}
+
+#[test]
+fn a_switch_applies_to_the_messages_that_follow_it() {
+    let node = Node::start();
+    let keys = || json(&node, "room info team.notes")["keys"].clone();
+    node.ok("room create team.notes --forward-secret && u pub team.notes one");
+    assert_eq!(keys(), "forward-secret");
+
+    node.ok("room update team.notes --keyrings && u pub team.notes two");
+    node.ok("room update team.notes --retain-age 7d");
+    assert_eq!(keys(), "keyrings");
+    node.ok("room update team.notes --forward-secret && u pub team.notes three");
+    assert_eq!(keys(), "forward-secret");
+
+    assert_eq!(node.ok(READ), "onetwothree");
+    assert_eq!(node.shell(&format!("UNIBUS_KEY_STORE=memory u {READ}")).out, "two");
+}
+
+#[test]
+fn a_plaintext_room_has_no_keys_to_switch() {
+    let node = Node::start();
+    node.room("ops.log", "");
+    let said = node.shell("u room update ops.log --keyrings");
+    assert!(said.code == Some(1) && said.err.contains("plaintext"), "{said:?}");
+    assert_eq!(json(&node, "room info ops.log")["keys"], Value::Null);
+}
+
+#[test]
+fn the_size_limit_counts_the_bytes_of_the_user() {
+    let node = Node::start();
+    for (room, option) in [("big.keyrings", ""), ("big.letters", "--forward-secret")] {
+        node.ok(&format!("room create {room} {option}"));
+        let publish = |bytes: usize| node.shell(&format!("head -c {bytes} /dev/zero | u pub {room}"));
+
+        let at_limit = publish(1 << 20);
+        assert_eq!(at_limit.code, Some(0), "{room}: {}", at_limit.err);
+        assert_ne!(publish((1 << 20) + 1).code, Some(0), "{room}");
+        assert_eq!(node.ok(&format!("sub {room} --from earliest --until-end --raw")).len(), 1 << 20);
+    }
+}
+
+#[test]
+fn a_home_that_cannot_be_written_is_enough() {
+    let node = Node::start();
+    node.ok("room create team.notes && u room create ops.log --plaintext");
+
+    // A file in place of the folder cannot be written to, not even by root.
+    let said = node.shell(&format!(
+        "touch no-folder; export XDG_DATA_HOME=$PWD/no-folder; u whoami >/dev/null && u pub ops.log plain && u pub \
+         team.notes sealed >/dev/null && u {READ}"
+    ));
+
+    assert!(said.code == Some(0) && said.out.ends_with("sealed"), "{said:?}");
+}
+
+#[test]
+fn a_trust_file_refuses_a_plaintext_room_where_it_requires_encryption() {
+    let node = Node::start();
+    node.ok("trust export --encrypted 'team.>' --creator alice --out alice.trust");
+    assert_eq!(node.shell("u trust export --out alice.identity").code, Some(1));
+
+    node.ok("room create team.notes && u pub team.notes sealed");
+    node.ok("room create team.open --plaintext");
+    let said = node.shell("u pub team.open secret");
+
+    assert!(said.code == Some(1) && said.err.contains("team.open"), "{said:?}");
+}
+
+#[test]
+fn a_key_backup_is_updated_once_it_exists() {
+    let node = Node::start();
+    assert!(node.shell("u key backup update").err.contains("unibusctl key backup create"));
+    node.ok("key backup create && u room create team.notes --forward-secret && u pub team.notes one");
+
+    assert_eq!(json(&node, "key backup update")["missing"], 0);
+}
