@@ -8,7 +8,7 @@ use crate::args::{ExplainArgs, Global};
 use crate::exit::{Exit, Result};
 use crate::output::Output;
 use crate::parse::MessagePlace;
-use crate::session::{Session, bus};
+use crate::session::{During, Session, bus};
 use crate::stored;
 
 /// Runs `explain`; the number is the exit code: 0 if the message can be read.
@@ -18,7 +18,11 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     let place = MessagePlace { subject: args.subject.clone(), sequence: args.sequence };
     let Opened { message, refusal, is_plain } = stored::message(&bus, &place, &step).await?;
     let was_sealed = !is_plain;
-    let words = in_words(&message, refusal, was_sealed);
+    let missing_key = match refusal {
+        Some(Refusal::KeyPending) => bus.keys().missing_key(&message).await.during(&step)?,
+        _ => String::new(),
+    };
+    let words = in_words(&message, refusal, was_sealed, &missing_key);
     let code = refusal.map(Refusal::as_str);
     out.either(
         "explain",
@@ -39,7 +43,7 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     Ok(if refusal.is_none() { Exit::Done } else { Exit::Failed }.number())
 }
 
-fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> String {
+fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool, missing_key: &str) -> String {
     let from = format!("from {} by device {}", message.user, message.device);
     let Some(refusal) = refusal else {
         return match was_sealed {
@@ -56,12 +60,7 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool) -> S
         };
     };
     let why = match refusal {
-        Refusal::KeyPending => {
-            "This device has no key for the message. It was probably published before you were a member, or before \
-             this device first used an encrypted room. If it was published later, the sender has now been asked for \
-             the key and will send it when they next publish, unless their device has lost its key store too. If \
-             another of your devices has made a key backup, run: unibusctl key backup restore"
-        }
+        Refusal::KeyPending => missing_key,
         Refusal::Withheld => {
             "The message was sent before this device joined the room, or its sender has since lost the key. If \
              another of your devices has made a key backup, run: unibusctl key backup restore"

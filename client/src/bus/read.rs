@@ -9,7 +9,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::{Unibus, filter_of, subject};
-use crate::e2e::{Opened, Sealer};
+use crate::e2e::{SavedKeys, Opened, Sealer};
 use crate::platform::Platform;
 use crate::{
     Client, Error, Item, Received, RosterChange, Start, SubscribeOptions, Subscription, TokioPlatform, in_same_trace,
@@ -151,6 +151,19 @@ impl Reader {
     /// Cancel safe.
     pub async fn open(&self, messages: Vec<Received>) -> Result<Vec<Opened>, Error> {
         self.open_items(messages.into_iter().map(Item::Message).collect()).await
+    }
+
+    /// Makes the reader find keys in a backup of the cluster too, in order to [open](Self::open) messages from there. The
+    /// call does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus, keys: unibus_client::e2e::SavedKeys) -> Result<(), unibus_client::Error> {
+    /// let reader = bus.reader()?.with_saved_keys(keys.into());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn with_saved_keys(self, keys: Arc<SavedKeys>) -> Self {
+        Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
     async fn subscribe(&self, room: &str, from: Start) -> Result<Subscription<TokioPlatform>, Error> {

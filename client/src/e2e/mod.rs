@@ -21,6 +21,7 @@ mod outbound;
 mod refusal;
 mod rooms;
 mod roster;
+mod saved_keys;
 mod sealer;
 mod store;
 mod trust;
@@ -31,6 +32,7 @@ pub use refusal::{Outlook, Refusal};
 #[allow(deprecated, reason = "programs written for earlier versions use it")]
 pub use rooms::Answer;
 pub use rooms::{AckFuture, Opener, Seals};
+pub use saved_keys::SavedKeys;
 pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, RestoredRoster, Sealer, SharedKeyrings};
 pub use store::KeyStore;
 pub use trust::{Acquaintance, ReplacedKey};

@@ -155,7 +155,7 @@ async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
         }
         there => there.during("get room")?,
     };
-    let reader = bus(client.clone())?.reader()?;
+    let reader = bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone());
     let mut batch = Batch::default();
     for delivery in saved.entries() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
@@ -262,7 +262,7 @@ impl Copy {
         let is_encrypted = saved.row.policy.is_some_and(|policy| policy.encrypt);
         Ok(Self {
             importer,
-            reader: if is_encrypted { Some(bus(client.clone())?.reader()?) } else { None },
+            reader: if is_encrypted { Some(bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone())) } else { None },
             batch: Batch::default(),
             answers: VecDeque::new(),
             parts: MovedParts::default(),

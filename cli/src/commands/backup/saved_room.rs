@@ -3,10 +3,12 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use unibus_client::e2e::SavedKeys;
 use unibus_machine::FEATURE_LEVEL;
 use unibus_machine::key::Key;
 use unibus_proto::backup::{BackupDir, BackupError, cluster_of};
@@ -35,6 +37,8 @@ pub struct SavedRoom {
     pub id: RoomId,
     /// Its state when the backup was taken.
     pub row: RoomRow,
+    /// Its keyrings.
+    pub keys: Arc<SavedKeys>,
     owner: FileOwner,
     files: Vec<SavedFile>,
 }
@@ -76,7 +80,11 @@ impl SavedRoom {
             Failure::local(format!("backup {name}: room {subject} was still being created when the backup was taken"))
         })?;
         let files = shard.files_of(id, out)?;
-        Ok(Self { id, row, owner: shard.owner, files })
+        let mut keys = SavedKeys::new(id);
+        for first in keys.first_rows() {
+            shard.rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
+        }
+        Ok(Self { id, row, keys: keys.into(), owner: shard.owner, files })
     }
 
     /// Its entries, from the oldest one that was kept, without messages that had a time to live: they were to be gone.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::id::{DeviceId, RoomId};
+use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
@@ -223,24 +224,34 @@ impl<P: Platform> Sealer<P> {
         Ok(reaches && is_news)
     }
 
-    /// Says why this device lacks the key of a message that was refused with [`Refusal::KeyPending`], and what helps.
+    /// Says in whole sentences why this device lacks the key of a stored message that was refused with
+    /// [`Refusal::KeyPending`], and what helps.
     pub async fn missing_key(&self, message: &Received) -> Result<String, Error> {
         let Received { user, device, subject, .. } = message;
         let own = self.client.identity();
-        if SealedBody::decode(message.body.clone()).is_ok_and(|sealed| !sealed.keyring_id.is_empty()) {
+        // The caller's copy of the message may have no body.
+        let stored = self.client.fetch(message.room_id, message.sequence.0, 1).await?.deliveries.pop();
+        let Some(Entry::Message(stored)) = stored.and_then(|delivery| delivery.entry) else {
+            return Ok("The message is no longer stored".into());
+        };
+        if SealedBody::decode(stored.body).is_ok_and(|sealed| !sealed.keyring_id.is_empty()) {
             return Ok(format!(
-                "this device has no wrap that opens the keyring of {user} (device {device}). If another device of {} reads \
-                 the message, run there: unibusctl key share {}. Otherwise a member who reads it can run: unibusctl room \
-                 member share {subject} {0}, which gives only what was published during the membership, unless the room \
-                 shares its history",
+                "This device has not been given the keyring of {user} (device {device}). The message was probably published \
+                 before you were a member, or before this device was added. If another device of {} can read it, run \
+                 there: unibusctl key share {}. If none can, although you were a member, ask a member who can read it to \
+                 run: unibusctl room member share {subject} {0}",
                 own.handle,
                 own.device_id()
             ));
         }
         Ok(match self.is_lasting().await? {
-            true => format!("{user} (device {device}) has sent this device no letter with the key"),
+            true => "This device has no key for the message. It was probably published before you were a member, or before \
+                 this device first used an encrypted room. If it was published later, the sender has now been asked for the \
+                 key and will send it when they next publish, unless their device has lost its key store too. If another \
+                 of your devices has made a key backup, run: unibusctl key backup restore"
+                .into(),
             false => format!(
-                "{user} (device {device}) sent the key only in letters, because their client is older than 0.2 or the room \
+                "The sender, {user} (device {device}), sent the key only in letters, because their client is older than 0.2 or the room \
                  had no keyrings then. Letters need a lasting key store, which this program lacks: upgrade that sender, or \
                  set UNIBUS_KEY_STORE to a writable directory that outlives the program"
             ),

@@ -10,7 +10,7 @@ use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 
 use super::reading::session_name;
 use super::{Sealer, State};
-use crate::e2e::Refusal;
+use crate::e2e::{Refusal, SavedKeys};
 use crate::e2e::keyring::{Keyring, Locked};
 use crate::platform::Platform;
 use crate::{Error, Received, RoomKey};
@@ -36,6 +36,7 @@ pub(super) struct Tickets {
     sessions: VecDeque<Vec<u8>>,
     opened: usize,
     has_dropped: bool,
+    saved: Option<Arc<SavedKeys>>,
 }
 
 impl State {
@@ -66,6 +67,12 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
 }
 
 impl<P: Platform> Sealer<P> {
+    /// A [fork](Self::fork) that also finds keys in a backup of the cluster.
+    pub(crate) fn with_saved_keys(&self, saved: Arc<SavedKeys>) -> Self {
+        let state = State { tickets: Tickets { saved: Some(saved), ..Tickets::default() }, ..State::default() };
+        Self { state: Arc::new(state.into()), ..self.fork() }
+    }
+
     /// Loads the session of a message from its ticket, or returns the reason why that is not possible.
     pub(super) async fn open_ticket(
         &self,
@@ -117,7 +124,10 @@ impl<P: Platform> Sealer<P> {
             keyring_id: sealed.keyring_id.clone(),
             session_id: if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() },
         };
-        let answer = self.client.keyring(request).await?;
+        let mut answer = self.client.keyring(request).await?;
+        if let Some(saved) = &tickets.saved {
+            saved.complete(&mut answer, self.client.identity(), &id, &sealed.session_id);
+        }
         let ticket = if sealed.ticket.is_empty() { answer.ticket } else { sealed.ticket.clone() };
         let keyring = match (known, &answer.keyring) {
             (Some(known), _) => Ok(known),

@@ -1,0 +1,52 @@
+//! The keyrings of a room in a backup of the cluster. Nodes delete a keyring with its last message, so the messages of a
+//! backup may have no other keys.
+
+use bytes::Bytes;
+use unibus_machine::key::{Key, ordinal, range_of_room};
+use unibus_machine::{Machine, MemoryRows, Rows};
+use unibus_proto::files::Identity;
+use unibus_proto::id::{ClusterId, GroupId, RoomId};
+use unibus_proto::signed::stand_in_device;
+use unibus_proto::v1::GetKeyringResponse;
+
+/// The keyrings, wraps and tickets of a room, as rows of a backup. They are verified like those that a node sends.
+#[derive(Clone, Debug)]
+pub struct SavedKeys {
+    room: RoomId,
+    machine: Machine<MemoryRows>,
+}
+
+impl SavedKeys {
+    /// No keys yet.
+    pub fn new(room: RoomId) -> Self {
+        Self { room, machine: Machine::new(GroupId(1), ClusterId::default(), MemoryRows::default()) }
+    }
+
+    /// The key of the first row that belongs here, for each kind of row.
+    pub fn first_rows(&self) -> [Vec<u8>; 3] {
+        [ordinal::KEYRING, ordinal::WRAP, ordinal::TICKET].map(|kind| range_of_room(kind, self.room).0)
+    }
+
+    /// Adds a row of the room's shard, and returns whether it is one of the room's keys.
+    pub fn insert(&mut self, key: &[u8], value: &[u8]) -> bool {
+        let belongs = matches!(
+            Key::parse(key),
+            Some(Key::Keyring(room, _) | Key::Wrap(room, ..) | Key::Ticket(room, ..)) if room == self.room
+        );
+        if belongs {
+            self.machine.rows_mut().put(key.to_vec(), Bytes::copy_from_slice(value));
+        }
+        belongs
+    }
+
+    /// Adds to a node's answer what the backup has of a keyring and a session.
+    pub(super) fn complete(&self, answer: &mut GetKeyringResponse, reader: &Identity, keyring: &[u8; 32], session: &[u8]) {
+        let readers = [reader.device_id(), stand_in_device(reader.user_key.as_bytes())];
+        if let Some(mut saved) = self.machine.keyring(self.room, keyring, &readers) {
+            saved.wraps.extend(answer.keyring.take().unwrap_or_default().wraps);
+            answer.keyring = Some(saved);
+        }
+        let ticket = session.try_into().ok().and_then(|session| self.machine.ticket(self.room, keyring, session));
+        answer.ticket = ticket.unwrap_or(answer.ticket.clone());
+    }
+}
