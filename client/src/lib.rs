@@ -29,46 +29,17 @@
 //! behind the calls. Everything is generic over a [`Platform`], so that the simulator drives this very code with its
 //! own time, randomness and connections; programs use [`TokioPlatform`].
 
-mod backup;
-mod blob;
+mod admin;
 mod bus;
-mod cause;
-mod client;
-mod cluster;
-mod config;
-mod consumer;
-mod core;
 mod credentials;
-mod devices;
 pub mod e2e;
 mod error;
-mod event;
-mod failover;
-mod flight;
-mod grants;
-mod hedge;
-mod keyrings;
-mod keys;
-mod link;
-mod look_back;
-mod membership;
-mod nodes;
-mod platform;
-mod profile_nodes;
-mod publish;
-mod remedy;
-mod request;
-mod room_publisher;
-mod rooms;
-mod rooms_consumer;
-mod signin;
-mod subscribe;
-mod tokio_platform;
-mod trace;
-mod users;
+mod raw;
+mod transport;
 
-pub use backup::Backup;
-pub use blob::{BlobReader, BlobWriter};
+pub use admin::backup::Backup;
+pub use bus::requester::{Asked, Replier, Reply, Requester};
+pub use bus::room_publisher::RoomPublisher;
 pub use bus::worker::{
     DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
 };
@@ -76,20 +47,19 @@ pub use bus::{
     AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,
     Subscribe, Unibus,
 };
-pub use client::Client;
-pub use config::ClientConfig;
-pub use consumer::{Consumer, Fetched};
+pub use credentials::profile_nodes::{ProfileNodes, learnt_path};
 pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice, Profiles};
 pub use error::{Error, ErrorCode, Situation};
-pub use event::ClientEvent;
-pub use look_back::Seen;
-pub use platform::{BoxError, Platform, TokioPlatform};
-pub use profile_nodes::{ProfileNodes, learnt_path};
-pub use publish::{Ack, Message, Publisher, PublisherBuilder, Receipt, ResumePoint};
-pub use request::{Asked, Replier, Reply, Requester};
-pub use room_publisher::RoomPublisher;
-pub use rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
-pub use rooms_consumer::RoomsConsumer;
-pub use subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};
-pub use trace::{in_same_trace, in_trace};
+pub use raw::blob::{BlobReader, BlobWriter};
+pub use raw::client::Client;
+pub use raw::consumer::{Consumer, Fetched};
+pub use raw::look_back::Seen;
+pub use raw::publish::{Ack, Message, Publisher, PublisherBuilder, Receipt, ResumePoint};
+pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
+pub use raw::rooms_consumer::RoomsConsumer;
+pub use raw::subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};
+pub use transport::config::ClientConfig;
+pub use transport::event::ClientEvent;
+pub use transport::platform::{BoxError, Platform, TokioPlatform};
+pub use transport::trace::{in_same_trace, in_trace};
 pub use unibus_proto as proto;

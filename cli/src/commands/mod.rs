@@ -1,47 +1,10 @@
-//! The implementation of each command.
+//! The implementation of each command, in the groups of `--help`.
 
-mod agent;
-mod audit;
-mod backup;
-mod bench;
-mod blob;
-mod cert;
-mod check;
-mod check_loop;
-mod config;
-mod consume;
-mod consumer;
-mod device;
-mod explain;
-mod gate;
-mod grant;
-mod group;
-mod identity;
-mod join_token;
-mod key;
-mod mcp;
-mod member;
-mod node;
-mod org;
-mod origin;
-mod own_rooms;
-mod probe;
-mod profile;
-mod program;
-mod publish;
-mod range;
-mod request;
-mod room;
-mod service;
-mod signer;
-mod sink;
-mod status;
-mod subscribe;
-mod support_bundle;
-mod top;
-mod trust;
-mod user;
-mod verify;
+mod cluster;
+mod messages;
+mod people;
+mod rooms;
+mod tools;
 
 use clap_complete::generate;
 use unibus_client::in_trace;
@@ -49,6 +12,11 @@ use unibus_client::in_trace;
 use crate::args::{self, Cli, Command, CompletionsArgs, ManArgs};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
+use cluster::{audit, backup, cert, check, config, group, node, org, status, top, verify};
+use messages::{agent, blob, consume, consumer, explain, gate, mcp, publish, request, subscribe};
+use people::{device, grant, identity, key, service, trust, user};
+use rooms::room;
+use tools::{bench, profile, support_bundle};
 
 /// Runs the command; the number is the exit code.
 pub async fn run(cli: Cli, out: Output) -> Result<u8> {

@@ -12,7 +12,7 @@ use unibus_proto::id::ProducerId;
 use super::Unibus;
 use crate::Error;
 use crate::e2e::AckFuture;
-use crate::platform::timeout;
+use crate::transport::platform::timeout;
 
 /// Number of remembered answers below which resolved ones are not looked for.
 const PRUNE_AT_MIN: usize = 64;

@@ -9,8 +9,8 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::{Unibus, filter_of, subject};
-use crate::e2e::{SavedKeys, Opened, Sealer};
-use crate::platform::Platform;
+use crate::e2e::{Opened, SavedKeys, Sealer};
+use crate::transport::platform::Platform;
 use crate::{
     Client, Error, Item, Received, RosterChange, Start, SubscribeOptions, Subscription, TokioPlatform, in_same_trace,
 };

@@ -14,10 +14,10 @@ use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::subject::Subject;
 
 use super::{Unibus, filter_of, room_id, subject};
+use crate::bus::requester::{ASK, Exchange, Heard, REQUEST, find_replier, heard, put_question, unless_repeatable};
 use crate::e2e::Opener;
-use crate::link::Watch;
-use crate::platform::{Platform, random, timeout};
-use crate::request::{ASK, Exchange, Heard, REQUEST, find_replier, heard, put_question, unless_repeatable};
+use crate::transport::link::Watch;
+use crate::transport::platform::{Platform, random, timeout};
 use crate::{
     Client, Error, ErrorCode, Item, Message, Reply, RoomPublisher, Start, SubscribeOptions, Subscription, TokioPlatform,
 };

@@ -14,11 +14,11 @@ use unibus_proto::id::RequestId;
 
 use super::request::Listener;
 use super::{Unibus, room_id, subject};
-use crate::platform::Platform;
-use crate::request::{
+use crate::bus::requester::{
     ASK, ASKED_MAX, Answers, Heard, OFFER, OFFER_STANDS, OFFSET, PART, REPLY, REQUEST, TO, failed, travel_time,
     unless_repeatable,
 };
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
 
 /// A replier that is subscribed to its room, and answers requests once it [runs](Self::run).

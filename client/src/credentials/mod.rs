@@ -4,6 +4,7 @@ mod command;
 mod environment;
 mod error;
 mod parts;
+pub(crate) mod profile_nodes;
 mod profiles;
 
 use std::fmt;

@@ -7,7 +7,7 @@ use chacha20poly1305::{ChaCha20Poly1305, Key, Nonce};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::SealedContent;
 
-use crate::platform::{Platform, random};
+use crate::transport::platform::{Platform, random};
 
 /// Bytes from which on a body is attached; shorter ones are sealed faster inside the Megolm message.
 const LONG: usize = 4 << 10;

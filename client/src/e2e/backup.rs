@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::inbound::InboundSession;
 use super::keyring::{Keyring, Secret};
-use crate::platform::{Platform, random};
+use crate::transport::platform::{Platform, random};
 
 const CONTEXT: &[u8] = b"unibus/backup/v1";
 const CHECK: &[u8] = b"unibus/backup/v1/check";

@@ -14,7 +14,7 @@ use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, AccountPickle, OlmMessage, Session, SessionConfig, SessionPickle};
 
 use super::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// One-time keys that nodes should hold for this device, and the number below which more are made.

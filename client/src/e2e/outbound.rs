@@ -16,7 +16,7 @@ use super::inbound::{ALGORITHM, Hex, headers_hash, id};
 use super::roster::Roster;
 use super::store::Records;
 use crate::Error;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 
 /// Limits of a session, in messages and in milliseconds. The limit of messages grows with the devices that have its
 /// key, so that sending them the next key costs each message the same in a room of any size.

@@ -12,7 +12,7 @@ use unibus_proto::v1;
 
 use super::sealer::Purpose;
 use super::{Refusal, Sealer};
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Ack, Error, ErrorCode, Item, Message, Publisher, Received, Situation, TokioPlatform};
 
 /// The future answer to a message that was sent.

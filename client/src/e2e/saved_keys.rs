@@ -40,7 +40,13 @@ impl SavedKeys {
     }
 
     /// Adds to a node's answer what the backup has of a keyring and a session.
-    pub(super) fn complete(&self, answer: &mut GetKeyringResponse, reader: &Identity, keyring: &[u8; 32], session: &[u8]) {
+    pub(super) fn complete(
+        &self,
+        answer: &mut GetKeyringResponse,
+        reader: &Identity,
+        keyring: &[u8; 32],
+        session: &[u8],
+    ) {
         let readers = [reader.device_id(), stand_in_device(reader.user_key.as_bytes())];
         if let Some(mut saved) = self.machine.keyring(self.room, keyring, &readers) {
             saved.wraps.extend(answer.keyring.take().unwrap_or_default().wraps);

@@ -25,7 +25,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
-use crate::platform::{Platform, random};
+use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode, Situation};
 
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");

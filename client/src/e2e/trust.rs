@@ -10,7 +10,7 @@ use unibus_proto::v1::{DeviceList, GetDeviceListResponse, Signed, User};
 
 use super::keyring::Reader;
 use super::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 const PLACE: &str = "user/";

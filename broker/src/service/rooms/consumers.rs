@@ -47,7 +47,7 @@ const CLOCKS_APART: Duration = Duration::from_millis(50);
 const LOOK: usize = 1_000;
 /// Consumers in a list over all rooms.
 const BUSIEST_MAX: usize = 100;
-/// Headers of requests that look for a free replier (`client/src/request.rs`). Such messages hold no work.
+/// Headers of requests that look for a free replier (`client/src/bus/requester.rs`). Such messages hold no work.
 const SEARCHES: [&str; 2] = ["unibus-ask", "unibus-offer"];
 
 /// The consumer of a request, in a room that its user may read.

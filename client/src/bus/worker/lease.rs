@@ -12,7 +12,7 @@ use unibus_proto::position::Sequence;
 use super::job::Action;
 use super::source::Source;
 use super::{FailedJob, JobError, JobOutcome};
-use crate::platform::timeout;
+use crate::transport::platform::timeout;
 use crate::{Consumer, Error, Fetched, Platform, TokioPlatform, in_same_trace};
 
 /// The messages of one fetch, whose leases are extended with one call.

@@ -19,8 +19,8 @@ use super::job::Action;
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
 use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
-use crate::platform::timeout;
-use crate::rooms_consumer::is_gone;
+use crate::raw::rooms_consumer::is_gone;
+use crate::transport::platform::timeout;
 use crate::{Error, Platform, in_same_trace};
 
 /// Longest time for which a finished job waits for others to share its acknowledgement: a few commits.

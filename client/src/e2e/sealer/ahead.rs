@@ -10,7 +10,7 @@ use unibus_proto::v1::SealedBody;
 use super::Sealer;
 use super::reading::session_name;
 use crate::Received;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 
 /// Messages for each core; opening fewer is faster than involving another core.
 const EACH_MIN: usize = 16;

@@ -13,7 +13,7 @@ use super::recipients::{Member, Recipient, live};
 use super::{Purpose, Sealer, State};
 use crate::e2e::keyring::Reader;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// Attempts to read a roster and the members of the same moment.

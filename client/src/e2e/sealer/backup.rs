@@ -11,7 +11,7 @@ use crate::e2e::backup::{BackupSlot, RecoveryKey};
 use crate::e2e::inbound::{Hex, InboundSession};
 use crate::e2e::keyring::{Keyring, Secret};
 use crate::e2e::store::Records;
-use crate::platform::{Platform, random};
+use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode};
 
 const RECORD: &str = "backup";

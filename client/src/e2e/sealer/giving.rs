@@ -10,7 +10,7 @@ use unibus_proto::v1::{AddWrapsRequest, ListKeyringsRequest};
 use super::{Sealer, State};
 use crate::e2e::keyring::{Giver, Keyring, Reader};
 use crate::e2e::roster::Roster;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// Counts of the keyrings that a device was given.

@@ -14,7 +14,7 @@ use crate::e2e::inbound::{Hex, InboundSession};
 use crate::e2e::olm::Olm;
 use crate::e2e::roster::Roster;
 use crate::e2e::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Prefix of the records of histories that were announced but not fetched yet.

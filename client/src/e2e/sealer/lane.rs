@@ -20,10 +20,11 @@ use super::publishing::{SEALS_MAX, changed_too_often};
 use super::writer::Writer;
 use crate::e2e::attached::Body;
 use crate::e2e::outbound::OutboundSession;
-use crate::platform::{Platform, random};
-use crate::publish::Feed;
-use crate::publish::unsealed::{Job, Jobs, Series};
-use crate::{Ack, Error, ErrorCode, Message, Publisher, Receipt, trace};
+use crate::raw::publish::Feed;
+use crate::raw::publish::unsealed::{Job, Jobs, Series};
+use crate::transport::platform::{Platform, random};
+use crate::transport::trace;
+use crate::{Ack, Error, ErrorCode, Message, Publisher, Receipt};
 
 /// Messages of a session in memory. Readers remember each in order to detect replays, and forget whole sessions.
 const SESSION_MESSAGES_MAX: u32 = 10_000;

@@ -17,7 +17,7 @@ use super::inbound::InboundSession;
 use super::roster::Roster;
 use super::store::{KeyStore, Records, Store};
 use super::{Refusal, Trust};
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RosterChange};
 
 mod ahead;

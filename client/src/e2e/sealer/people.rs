@@ -8,7 +8,7 @@ use super::Sealer;
 use crate::e2e::store::Records;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
 use crate::e2e::trust_file::REMEDY;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Prefix of the records of replaced user keys.

@@ -12,7 +12,7 @@ use crate::e2e::Trust;
 use crate::e2e::roster::{Lineage, Roster};
 use crate::e2e::store::Records;
 use crate::e2e::trust_file::PinnedRoom;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Situation};
 
 /// Prefix of the records of the rooms that subjects stand for.

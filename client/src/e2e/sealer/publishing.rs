@@ -24,9 +24,9 @@ use crate::e2e::olm::Olm;
 use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::roster::Roster;
 use crate::e2e::store::Records;
-use crate::platform::{Platform, random};
-use crate::publish::Feed;
-use crate::publish::unsealed::Job;
+use crate::raw::publish::Feed;
+use crate::raw::publish::unsealed::Job;
+use crate::transport::platform::{Platform, random};
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// Messages sealed for one write of the device's store.

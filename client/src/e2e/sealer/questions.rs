@@ -18,7 +18,7 @@ use crate::e2e::inbound::{Hex, InboundSession};
 use crate::e2e::outbound::Given;
 use crate::e2e::roster::{Roster, place_of};
 use crate::e2e::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received, Situation};
 
 /// Pause before the same key is requested again.

@@ -16,7 +16,7 @@ use crate::e2e::inbound::{InboundSession, Shown};
 use crate::e2e::olm::Olm;
 use crate::e2e::roster::place_of;
 use crate::e2e::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.

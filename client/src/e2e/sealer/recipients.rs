@@ -8,7 +8,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 use super::{Sealer, State};
 use crate::e2e::roster::Roster;
 use crate::e2e::trust::{Acquaintance, Devices, ReplacedKey};
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// A device that is given keys.

@@ -17,7 +17,7 @@ use crate::e2e::outbound::OutboundSession;
 use crate::e2e::roster::{Lineage, Roster};
 use crate::e2e::store::Records;
 use crate::e2e::trust_file::PinnedRoom;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// A room's roster that lacks changes that this device has seen, as after a restore from a backup.

@@ -10,7 +10,7 @@ use super::recipients::Recipient;
 use crate::e2e::olm::Olm;
 use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Devices that are sent a key in one request. Nodes take such letters in one piece, and other publishers wait

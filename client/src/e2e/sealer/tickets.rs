@@ -10,9 +10,9 @@ use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 
 use super::reading::session_name;
 use super::{Sealer, State};
-use crate::e2e::{Refusal, SavedKeys};
 use crate::e2e::keyring::{Keyring, Locked};
-use crate::platform::Platform;
+use crate::e2e::{Refusal, SavedKeys};
+use crate::transport::platform::Platform;
 use crate::{Error, Received, RoomKey};
 
 /// Keyrings that a reader remembers, and those of which it remembers that it cannot open them.

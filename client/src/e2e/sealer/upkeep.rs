@@ -11,7 +11,7 @@ use crate::e2e::inbound::InboundSession;
 use crate::e2e::olm::{Olm, Stock};
 use crate::e2e::outbound::OutboundSession;
 use crate::e2e::store::Records;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// A publisher looks this often for letters that ask it for keys.

@@ -15,7 +15,7 @@ use super::recipients::Recipient;
 use super::{Sealer, State, rosters};
 use crate::e2e::keyring::{Giver, Keyring, Reader};
 use crate::e2e::roster::Roster;
-use crate::platform::Platform;
+use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Rooms whose keyrings a program remembers. A forgotten one costs its next publisher one read.

@@ -1,0 +1,372 @@
+//! `backup extract`: one room of a backup, published to a new room of a running cluster.
+//!
+//! The n-th entry of the backup gets the number n of a named producer, so a repeated command continues after the last
+//! one that is stored. Parts of blobs get other places on the new timeline, which the messages that name the blobs are
+//! told.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use futures::FutureExt;
+use prost::Message as _;
+use serde_json::json;
+use unibus_client::e2e::{AckFuture, Opened};
+use unibus_client::{Client, Error, Importer, Reader, Received, Unibus};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{DeviceId, ProducerId};
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Delivery, RoomPolicy, StoredMessage, delivery::Entry};
+
+use super::moved_parts::MovedParts;
+use super::saved_room::SavedRoom;
+use super::{REPORT, is_stream};
+use crate::args::{BackupExtractArgs, Global};
+use crate::commands::messages::origin::{Origin, place};
+use crate::exit::{Failure, Result};
+use crate::output::{Output, count, thousands};
+use crate::session::{During, Session, bus, with_keys};
+
+/// Headers of the messages in the new room.
+const RESTORED: Origin =
+    Origin { from: "unibus-restored-from", user: "unibus-restored-user", time: "unibus-restored-time" };
+
+/// Messages that are opened and sealed at a time: the keys are saved and synced once for each batch.
+const TOGETHER_MAX: usize = 256;
+/// Bytes of their bodies.
+const TOGETHER_BYTES_MAX: usize = 4 << 20;
+/// Answers that are waited for at the same time; the publisher has fewer messages in flight.
+const ANSWERS_MAX: usize = 1_024;
+
+/// Publishes the messages of the saved room. After an interruption the same command continues.
+pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Result<()> {
+    let (room, new) = (&args.room, &args.new_room);
+    if is_stream(&args.dir) {
+        return Err(Failure::usage("backup extract -: found a stream, expected a folder")
+            .remedy("mkdir unpacked && tar -xf unibus.tar -C unpacked"));
+    }
+    let step = format!("extract {room} from {}", args.dir.display());
+    let saved = SavedRoom::open(&args.dir, args.at.as_deref(), room, out).map_err(|failure| failure.during(&step))?;
+    let policy = saved.row.policy.unwrap_or_default();
+    if !policy.persist {
+        return Err(Failure::local(format!("{step}: the room is ephemeral, so the backup has none of its messages")));
+    }
+    let client = Session::open(global, out)?.client;
+    if policy.encrypt {
+        check_keys(&client, &saved).await.map_err(|failure| failure.during(&step))?;
+    }
+
+    create(&client, new, RoomPolicy { encrypt: policy.encrypt, persist: true, ..RoomPolicy::default() }).await?;
+    let importer = open_importer(&client, new, &format!("extract {} {}", saved.id, saved.row.floor)).await?;
+    let known = importer.published_before();
+    if known == 0
+        && let Some(known) = done_before(&client, new, &saved).await?
+    {
+        return report(args, Counts { known, ..Counts::default() }, out);
+    }
+    let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
+    let counts = copy.run(&saved, new, out).await.map_err(|failure| failure.during(format!("publish to {new}")))?;
+    report(args, counts, out)
+}
+
+/// Opens the importer of the new room. A plaintext room works without a usable key store.
+async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
+    with_keys(client, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed()).await
+}
+
+fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
+    let (room, new) = (&args.room, &args.new_room);
+    out.either(
+        "backup_extract",
+        || json!({ "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known }),
+        || {
+            let stored = count(counts.stored, "message");
+            format!("{new}: {stored} of {room} stored now, {} known already", thousands(counts.known))
+        },
+    )?;
+    if counts.bare > 0 {
+        let bare = count(counts.bare, "message");
+        out.talk(format!(
+            "warning: copied {bare} without the headers that record the original author and time, because adding them \
+             would exceed the limits on message headers"
+        ));
+    }
+    out.hint(format!(
+        "next: read the copied messages with `unibusctl sub {new} --from earliest --until-end`, and give other users \
+         access with `unibusctl room member add {new} USER`"
+    ));
+    Ok(())
+}
+
+/// Creates the new room, or takes the one that an earlier run has created.
+async fn create(client: &Client, new: &Subject, policy: RoomPolicy) -> Result<()> {
+    match client.create_room(new, policy).await {
+        Err(error) if error.code == ErrorCode::AlreadyExists => {}
+        created => return created.map(drop).during(format!("create room {new}")),
+    }
+    let there = client.room(new).await.during(format!("create room {new}"))?.policy.unwrap_or_default();
+    if (there.encrypt, there.persist) == (policy.encrypt, policy.persist) {
+        return Ok(());
+    }
+    Err(other_content(new, "a room with another policy"))
+}
+
+fn other_content(new: &Subject, found: &str) -> Failure {
+    Failure::local(format!(
+        "cannot copy the messages into {new}, which already exists: found {found}; the destination must be a new \
+         room, or one that an earlier run of this command created; nothing was stored"
+    ))
+    .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
+}
+
+/// Returns the number of messages if the new room, for which nodes remember no earlier run, has them all. It must be
+/// empty otherwise.
+async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Result<Option<u64>> {
+    let step = format!("read {new}");
+    let Some(last) = client.look_back(new, |_| true).await.during(&step)? else { return Ok(None) };
+    let range = client.fetch(new, last.sequence.0, 1).await.during(&step)?;
+    let Some(Entry::Message(last)) = range.deliveries.into_iter().next().and_then(|last| last.entry) else {
+        return Err(other_content(new, "other messages"));
+    };
+    let from = last.headers.iter().find(|header| header.name == RESTORED.from).map(|header| &*header.value);
+    let (mut newest, mut messages) = (None, 0);
+    for entry in saved.entries() {
+        if let Delivery { sequence, entry: Some(Entry::Message(_)), .. } = entry? {
+            (newest, messages) = (Some(sequence), messages + 1);
+        }
+    }
+    match newest.is_some_and(|newest| from == Some(&*place(&saved.row.subject, newest))) {
+        true => Ok(Some(messages)),
+        false => Err(other_content(new, "other messages, or a partial copy that is more than a day old")),
+    }
+}
+
+/// The remedy for an encrypted room that cannot be opened here.
+const WHOLE: &str = "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
+
+/// Opens all messages of an encrypted room once, so that nothing is published when some cannot be read.
+async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
+    // Its roster proves who may have sealed what.
+    match client.room(saved.id).await {
+        Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {
+            let why = "the room is encrypted, so it must still exist with you as a member, but found no such room in \
+                       the cluster any more";
+            return Err(Failure::of_code(error.code, why).remedy(WHOLE));
+        }
+        there => there.during("get room")?,
+    };
+    let reader = bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone());
+    let mut batch = Batch::default();
+    for delivery in saved.entries() {
+        if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
+            batch.push(received(saved, sequence, time_ms, message)?);
+        }
+        if batch.is_full() {
+            open(&reader, batch.take()).await?;
+        }
+    }
+    open(&reader, batch.take()).await.map(drop)
+}
+
+/// Messages that are opened together.
+#[derive(Default)]
+struct Batch {
+    messages: Vec<Received>,
+    bytes: usize,
+}
+
+impl Batch {
+    fn push(&mut self, message: Received) {
+        self.bytes += message.body.len();
+        self.messages.push(message);
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages.len() >= TOGETHER_MAX || self.bytes >= TOGETHER_BYTES_MAX
+    }
+
+    fn take(&mut self) -> Vec<Received> {
+        std::mem::take(self).messages
+    }
+}
+
+/// Opens messages of the saved room; those of a plaintext room stay as they are.
+async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
+    let mut opened = Vec::with_capacity(messages.len());
+    for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
+        match refusal {
+            None => opened.push(message),
+            Some(refusal) => {
+                let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
+                return Err(Failure::of_code(ErrorCode::Corrupt, why).remedy(format!(
+                    "run this command as a member who can decrypt all messages of the room; if that member's keys are \
+                     missing on this device, first run `unibusctl key backup restore`. Alternatively, {WHOLE}"
+                )));
+            }
+        }
+    }
+    Ok(opened)
+}
+
+/// A message of the backup, as a subscription would have delivered it.
+fn received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: StoredMessage) -> Result<Received> {
+    let invalid = |error: unibus_proto::id::InvalidId| Failure::local(format!("sequence {sequence}: {error}"));
+    Ok(Received {
+        room_id: saved.id,
+        subject: saved.row.subject.as_str().into(),
+        sequence: Sequence(sequence),
+        ephemeral: false,
+        time_ms,
+        user: message.user.into(),
+        device: DeviceId::from_bytes(&message.device_id).map_err(invalid)?,
+        producer: ProducerId::from_bytes(&message.producer_id).map_err(invalid)?,
+        number: message.number,
+        headers: message.headers,
+        body: message.body,
+    })
+}
+
+/// The result of a run.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    /// Messages that this run has stored.
+    stored: u64,
+    /// Messages that were there before.
+    known: u64,
+    /// Messages without headers of their origin.
+    bare: u64,
+}
+
+/// The new room while messages are published to it.
+struct Copy {
+    importer: Importer,
+    /// Decrypts the saved messages, if the saved room is encrypted.
+    reader: Option<Reader>,
+    batch: Batch,
+    /// Pending answers, with the old sequence of a part.
+    answers: VecDeque<(Option<u64>, AckFuture)>,
+    parts: MovedParts,
+    /// Entries that an earlier run has stored.
+    before: u64,
+    /// Places of the new room's roster events, if an earlier run has stored something.
+    roster: Vec<u64>,
+    /// The new room also has messages of others.
+    is_shared: bool,
+    counts: Counts,
+}
+
+impl Copy {
+    async fn new(client: &Client, saved: &SavedRoom, new: &Subject, importer: Importer, before: u64) -> Result<Self> {
+        let (roster, head) =
+            if before > 0 { places(client, new).await.during(format!("read {new}"))? } else { (vec![], 0) };
+        let is_encrypted = saved.row.policy.is_some_and(|policy| policy.encrypt);
+        Ok(Self {
+            importer,
+            reader: if is_encrypted {
+                Some(bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone()))
+            } else {
+                None
+            },
+            batch: Batch::default(),
+            answers: VecDeque::new(),
+            parts: MovedParts::default(),
+            is_shared: before > 0 && head + 1 != before + roster.len() as u64,
+            before,
+            roster,
+            counts: Counts::default(),
+        })
+    }
+
+    async fn run(&mut self, saved: &SavedRoom, new: &Subject, out: Output) -> Result<Counts> {
+        let (mut reported, mut entries) = (Instant::now(), 0);
+        for delivery in saved.entries() {
+            let Delivery { sequence, time_ms, entry } = delivery?;
+            let (message, is_part) = match entry {
+                Some(Entry::Message(message)) => (message, false),
+                Some(Entry::Part(part)) => (part, true),
+                _ => continue,
+            };
+            entries += 1;
+            if entries <= self.before {
+                self.counts.known += u64::from(!is_part);
+                if is_part && self.is_shared {
+                    return Err(other_content(new, "other messages mixed with those of an earlier run"));
+                }
+                if is_part {
+                    self.parts.push(sequence, place_of(entries, &self.roster));
+                }
+            } else if is_part {
+                self.flush(saved).await?;
+                let answer = self.importer.enqueue_part(message.body).await?;
+                self.answers.push_back((Some(sequence), answer));
+            } else {
+                self.batch.push(received(saved, sequence, time_ms, message)?);
+                if self.batch.is_full() {
+                    self.flush(saved).await?;
+                }
+            }
+            if reported.elapsed() > REPORT {
+                reported = Instant::now();
+                out.hint(format!("at sequence {sequence} of {}", saved.row.next_sequence - 1));
+            }
+        }
+        self.flush(saved).await?;
+        self.settle(0).await?;
+        Ok(self.counts)
+    }
+
+    /// Publishes the messages of the batch.
+    async fn flush(&mut self, saved: &SavedRoom) -> Result<()> {
+        let mut messages = self.batch.take();
+        if let Some(reader) = &self.reader {
+            messages = open(reader, messages).await?;
+        }
+        let mut restored = Vec::with_capacity(messages.len());
+        for mut message in messages {
+            if let Some(mut blob) = message.blob() {
+                // All parts come before the message.
+                self.settle(0).await?;
+                blob.parts = self.parts.places(&blob.parts);
+                message.body = blob.encode_to_vec().into();
+            }
+            let (message, is_bare) = RESTORED.add(message, &saved.row.subject, None);
+            self.counts.bare += u64::from(is_bare);
+            restored.push(message);
+        }
+        self.counts.stored += restored.len() as u64;
+        if !restored.is_empty() {
+            let answers = self.importer.enqueue(restored).await?;
+            self.answers.extend(answers.into_iter().map(|answer| (None, answer)));
+        }
+        self.settle(ANSWERS_MAX).await
+    }
+
+    /// Waits until at most `left` answers are pending.
+    async fn settle(&mut self, left: usize) -> Result<()> {
+        while self.answers.len() > left {
+            let Some((part, answer)) = self.answers.pop_front() else { break };
+            let ack = answer.await?;
+            if let Some(part) = part {
+                self.parts.push(part, ack.sequence.0);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The places of a room's roster events, and the place of its newest entry.
+async fn places(client: &Client, room: &Subject) -> std::result::Result<(Vec<u64>, u64), Error> {
+    let mut roster = Vec::new();
+    loop {
+        let page = client.roster(room, roster.len() as u64).await?;
+        if page.is_empty() {
+            return Ok((roster, client.room(room).await?.head));
+        }
+        roster.extend(page.iter().map(|entry| entry.sequence));
+    }
+}
+
+/// The sequence of the n-th entry, from 1 on, of a room that has roster events at these places.
+fn place_of(number: u64, roster: &[u64]) -> u64 {
+    roster.iter().fold(number - 1, |place, event| if *event <= place { place + 1 } else { place })
+}

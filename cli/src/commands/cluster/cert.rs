@@ -1,0 +1,180 @@
+//! `cert`.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use serde_json::{Value, json};
+use unibus_client::Client;
+use unibus_proto::input::text;
+use unibus_proto::v1::{NodeApplication, NodeCertificate, NodeInfo, NodeState, NodeStatus, RenewCertificatesResponse};
+
+use super::signer;
+use crate::args::{CertCommand, CertRotateArgs, Global};
+use crate::commands::rooms::room::hex;
+use crate::exit::{Exit, Failure, Result};
+use crate::output::Output;
+use crate::profile::Store;
+use crate::session::{During, Session, uses_environment};
+use crate::time::{now_ms, rfc3339};
+
+const DAY_MS: u64 = 24 * 3600 * 1_000;
+/// Days in which a certificate should be renewed, with time to notice that it was forgotten.
+const SOON_DAYS: u64 = 21;
+/// Longest wait for a node to use new files, which it looks for every two seconds.
+const PATIENCE: Duration = Duration::from_secs(15);
+const LOOK: Duration = Duration::from_millis(200);
+
+/// Runs a command of `cert`; the number is the exit code.
+pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
+    if let CertCommand::Rotate(args) = command {
+        signer::check_plan(&args.plan)?;
+        if uses_environment(global) {
+            let message = "cert rotate: the command updates the certificate authority file of a profile, but the \
+                           credentials come from the environment";
+            return Err(Failure::local(message).remedy("name a profile with --profile"));
+        }
+        let profile = Store::of_user()?.choose(global.profile.as_deref())?.profile;
+        trust_new_authorities(&args.plan, &profile.ca, out)?;
+        return rotate(args, &Session::open(global, out)?.client, out).await;
+    }
+    let nodes = Session::open(global, out)?.client.status(None).await.during("cert status")?.nodes;
+    let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |certificate| (node, certificate)));
+    let soon = all.clone().any(|(_, certificate)| days_left(certificate) < SOON_DAYS);
+    if out.json {
+        out.object("cert_status", json!({ "certificates": all.map(describe).collect::<Vec<_>>(), "renew": soon }))?;
+    } else {
+        let rows: Vec<_> = all.map(row).collect();
+        out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
+    }
+    for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
+        out.talk(format!(
+            "{} has not reported its certificates: the node is down, or runs an earlier version of unibus",
+            node.name
+        ));
+    }
+    if soon {
+        out.talk(format!(
+            "a certificate expires in less than {SOON_DAYS} days\nnext: run `unibusctl cert rotate` on the machine \
+             that has the folder from `unibus-node plan`"
+        ));
+    }
+    Ok(if soon { Exit::Failed } else { Exit::Done }.number())
+}
+
+/// Renews one node after another; a failure of one does not stop the others.
+async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u8> {
+    let nodes = client.list_nodes().await.during("cert rotate")?.nodes;
+    let present: Vec<&str> = nodes.iter().filter(|node| is_member(node)).map(|node| node.name.as_str()).collect();
+    if let Some(unknown) = args.nodes.iter().find(|node| !present.contains(&node.as_str())) {
+        return Err(Failure::usage(format!("there is no node {unknown:?}; the cluster has {}", present.join(", "))));
+    }
+    let chosen = |name: &&&str| args.nodes.is_empty() || args.nodes.iter().any(|node| node == **name);
+    let (mut done, mut failed) = (Vec::new(), None);
+    for name in present.iter().filter(chosen) {
+        match renew(name, args, client).await {
+            Ok(certificates) => done.extend(certificates.into_iter().map(|it| (*name, it))),
+            Err(failure) => {
+                out.talk(format!("{name}: {}", failure.message));
+                failed = Some(failure);
+            }
+        }
+    }
+    let told =
+        |(node, it): &(&str, NodeCertificate)| json!({ "node": node, "port": it.port, "ends": rfc3339(it.expires_ms) });
+    if out.json {
+        out.object("cert_rotate", json!({ "certificates": done.iter().map(told).collect::<Vec<_>>() }))?;
+    } else {
+        let row = |(node, it): &(&str, NodeCertificate)| vec![(*node).into(), it.port.clone(), rfc3339(it.expires_ms)];
+        out.table(&[("node", 0), ("port", 0), ("new, ends", 0)], &done.iter().map(row).collect::<Vec<_>>())?;
+    }
+    match failed {
+        Some(failure) if done.is_empty() => Err(failure),
+        Some(_) => Ok(Exit::Partly.number()),
+        None => Ok(Exit::Done.number()),
+    }
+}
+
+/// Adds the authorities of a plan to the CA file that has one of them already: the nodes' new certificates may come
+/// from any of them, and this program would otherwise be locked out.
+fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
+    let failed = |path: &Path, error: io::Error| Failure::local(format!("{}: {error}", path.display()));
+    let read = |path: &Path| {
+        let text = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| failed(path, error))?;
+        Ok::<_, Failure>(text::pem(&text).to_string())
+    };
+    let (dir, trusted) = (plan.join("ca"), read(ca)?);
+    let names = fs::read_dir(&dir).map_err(|error| failed(&dir, error))?;
+    let is_authority = |name: &str| name.starts_with("client-ca.") && name.ends_with(".crt");
+    let mut files: Vec<PathBuf> = names.filter_map(|entry| Some(entry.ok()?.path())).collect();
+    files.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_authority));
+    files.sort();
+    let authorities = files.iter().map(|path| read(path)).collect::<Result<Vec<_>>>()?;
+    let (known, new): (Vec<String>, Vec<String>) =
+        authorities.into_iter().partition(|authority| trusted.contains(authority.trim()));
+    if known.is_empty() || new.is_empty() {
+        return Ok(());
+    }
+    let fresh = ca.with_extension("new");
+    fs::write(&fresh, format!("{trusted}{}", new.concat())).and_then(|()| fs::rename(&fresh, ca)).map_err(|error| {
+        failed(ca, error).remedy(
+            "the plan's new certificate authorities must be added to this file; run this command as the file's owner",
+        )
+    })?;
+    out.hint(format!("added the new certificate authority to {}", ca.display()));
+    Ok(())
+}
+
+fn is_member(node: &NodeInfo) -> bool {
+    matches!(node.state(), NodeState::Voter | NodeState::Draining)
+}
+
+/// Certifies a node's keys again, and waits until the node uses the new certificates.
+async fn renew(name: &str, args: &CertRotateArgs, client: &Client) -> Result<Vec<NodeCertificate>> {
+    let step = format!("renew the certificates of {name}");
+    let old = in_use(name, client).await?;
+    let RenewCertificatesResponse { peer_request, client_request, .. } =
+        client.renew_certificates(name, Vec::new()).await.during(&step)?;
+    let keys = NodeApplication { peer_request, client_request, ..NodeApplication::default() };
+    let signed = signer::sign(&args.plan, &["--renew", name], &keys).await?;
+    client.renew_certificates(name, signed.files).await.during(&step)?;
+    let begun = Instant::now();
+    loop {
+        let new = in_use(name, client).await?;
+        if new.iter().all(|certificate| !old.contains(certificate)) {
+            return Ok(new);
+        }
+        if begun.elapsed() > PATIENCE {
+            return Err(Failure::local(format!(
+                "{step}: the node received the certificates but is not using them; see the node's log for the reason"
+            )));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+async fn in_use(name: &str, client: &Client) -> Result<Vec<NodeCertificate>> {
+    let status = client.status(Some(name)).await.during(format!("ask {name} for its certificates"))?;
+    let own = status.nodes.into_iter().find(|node| node.name == name);
+    Ok(own.map(|node| node.certificates).unwrap_or_default())
+}
+
+/// Whole days until a certificate ends.
+pub fn days_left(certificate: &NodeCertificate) -> u64 {
+    certificate.expires_ms.saturating_sub(now_ms()) / DAY_MS
+}
+
+fn row((node, certificate): (&NodeStatus, &NodeCertificate)) -> Vec<String> {
+    let (ends, left) = (rfc3339(certificate.expires_ms), days_left(certificate).to_string());
+    vec![node.name.clone(), certificate.port.clone(), ends, left, hex(&certificate.fingerprint)]
+}
+
+fn describe((node, certificate): (&NodeStatus, &NodeCertificate)) -> Value {
+    json!({
+        "node": node.name,
+        "port": certificate.port,
+        "ends": rfc3339(certificate.expires_ms),
+        "days_left": days_left(certificate),
+        "fingerprint": hex(&certificate.fingerprint),
+    })
+}

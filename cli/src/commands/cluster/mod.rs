@@ -1,0 +1,17 @@
+//! Commands that show, check, change and back up the cluster.
+
+pub mod audit;
+pub mod backup;
+pub mod cert;
+pub mod check;
+pub mod check_loop;
+pub mod config;
+pub mod group;
+pub mod join_token;
+pub mod node;
+pub mod org;
+pub mod probe;
+pub mod signer;
+pub mod status;
+pub mod top;
+pub mod verify;

@@ -1,0 +1,109 @@
+//! Makes one change, and says it in words.
+
+use std::fmt;
+use std::str::FromStr;
+
+use unibus_client::{Client, Start};
+use unibus_proto::files::PublicCard;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Right, RoomPolicy};
+
+use super::file::GrantedRight;
+use super::plan::Change;
+use crate::commands::rooms::member;
+use crate::exit::{Failure, Result};
+use crate::session::During;
+
+/// Makes a change.
+pub async fn make(client: &Client, change: &Change) -> Result<()> {
+    let step = change.to_string();
+    let done = match change {
+        Change::AddUser { user, key, role } => {
+            let card = PublicCard { handle: of(user)?, user_key: *key };
+            client.add_user(&card, (*role).into()).await.map(drop)
+        }
+        Change::SetRole { user, role } => client.set_user_role(&of(user)?, (*role).into()).await.map(drop),
+        Change::Reinstate { user } => client.reinstate_user(&of(user)?).await.map(drop),
+        Change::Revoke { user } => client.revoke_user(&of(user)?).await.map(drop),
+        Change::Grant { to, filter, rights } => {
+            client.add_grant(&of(to)?, &of(filter)?, &rights_of(rights)).await.map(drop)
+        }
+        Change::Withdraw { from, filter, rights } => {
+            client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
+        }
+        Change::CreateRoom { subject, room } if room.retain_work => {
+            client.create_work_room(&of(subject)?, room.policy()).await.map(drop)
+        }
+        Change::CreateRoom { subject, room } => client.create_room(&of(subject)?, room.policy()).await.map(drop),
+        Change::UpdateRoom { subject, room } => {
+            let wanted = room.policy();
+            let change = |known: RoomPolicy| RoomPolicy { sign: known.sign, ..wanted };
+            client.update_work_room(&of::<Subject>(subject)?, room.retain_work, change).await.map(drop)
+        }
+        Change::RemoveRoom { subject } => client.remove_room(&of::<Subject>(subject)?).await,
+        Change::AddMember { subject, user, role } => {
+            let (subject, user) = (of(subject)?, of(user)?);
+            let added = member::add(client, &subject, &user, (*role).into()).await?;
+            return added.history.map(drop).during(member::sharing(&subject, &user));
+        }
+        Change::SetMember { subject, user, role } => {
+            let subject: Subject = of(subject)?;
+            client.set_member_role(&subject, &of(user)?, (*role).into()).await.map(drop)
+        }
+        Change::RemoveMember { subject, user } => {
+            client.remove_member(&of::<Subject>(subject)?, &of(user)?).await.map(drop)
+        }
+        Change::PutConsumer { subject, name, consumer, .. } => {
+            let subject: Subject = of(subject)?;
+            let start = consumer.from_earliest.then_some(Start::Earliest);
+            let (name, settings) = (of(name)?, consumer.settings());
+            client.change_ordered_consumer(&subject, &name, &consumer.key, settings, start, false).await.map(drop)
+        }
+        Change::RemoveConsumer { subject, name } => {
+            client.remove_consumer(&of::<Subject>(subject)?, &of(name)?).await.map(drop)
+        }
+    };
+    done.during(step)
+}
+
+/// A value whose form was checked when the file was read.
+fn of<T: FromStr<Err: fmt::Display>>(text: &str) -> Result<T> {
+    text.parse().map_err(|error| Failure::local(format!("{error}")))
+}
+
+fn rights_of(rights: &[GrantedRight]) -> Vec<Right> {
+    rights.iter().map(|right| (*right).into()).collect()
+}
+
+/// `+` adds, `~` changes, `-` removes.
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lower = |value: &dyn fmt::Debug| format!("{value:?}").to_lowercase();
+        let list = |rights: &[GrantedRight]| rights.iter().map(|right| lower(right)).collect::<Vec<_>>().join(",");
+        match self {
+            Self::AddUser { user, role, .. } => write!(f, "+ user {user}: {}", lower(role)),
+            Self::SetRole { user, role } => write!(f, "~ user {user}: {}", lower(role)),
+            Self::Reinstate { user } => write!(f, "+ access of user {user}"),
+            Self::Revoke { user } => write!(f, "- access of user {user}"),
+            Self::Grant { to, filter, rights } => write!(f, "+ grant to {to}: {} {filter}", list(rights)),
+            Self::Withdraw { from, filter, rights } => write!(f, "- grant to {from}: {} {filter}", list(rights)),
+            Self::CreateRoom { subject, .. } => write!(f, "+ room {subject}"),
+            Self::UpdateRoom { subject, room } => {
+                write!(
+                    f,
+                    "~ room {subject}: {}",
+                    crate::commands::rooms::room::retention_words(&room.policy(), room.retain_work)
+                )?;
+                f.write_str(if room.share_history { ", history shared" } else { "" })
+            }
+            Self::RemoveRoom { subject } => write!(f, "- room {subject}, with all messages"),
+            Self::AddMember { subject, user, role } => write!(f, "+ member {user} of room {subject}: {}", lower(role)),
+            Self::SetMember { subject, user, role } => write!(f, "~ member {user} of room {subject}: {}", lower(role)),
+            Self::RemoveMember { subject, user } => write!(f, "- member {user} of room {subject}"),
+            Self::PutConsumer { subject, name, is_new, .. } => {
+                write!(f, "{} consumer {name} of room {subject}", if *is_new { '+' } else { '~' })
+            }
+            Self::RemoveConsumer { subject, name } => write!(f, "- consumer {name} of room {subject}"),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! `consumer dead move`: publishes dead messages to another room, and acknowledges them where they were.
+
+use prost::Message as _;
+use unibus_client::{Client, DeadLetters, Error, ErrorCode, RoomPublisher};
+use unibus_proto::id::ConsumerName;
+use unibus_proto::limits::PRODUCER_LIFETIME;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
+
+use super::dead::{chosen_messages, letters, read, reason};
+use crate::commands::messages::origin::Origin;
+use crate::exit::{Failure, Result};
+use crate::session::{During, publisher};
+
+/// Headers of the messages in the other room.
+const MOVED: Origin = Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
+const REASON: &str = "unibus-moved-reason";
+
+/// Moves messages to one room.
+pub(super) struct Mover<'a> {
+    client: &'a Client,
+    to: &'a Subject,
+    publisher: RoomPublisher,
+}
+
+impl<'a> Mover<'a> {
+    /// Checks that the other room may have the messages of these rooms. Nothing is published yet.
+    pub async fn open(
+        client: &'a Client,
+        (rooms, chosen): (&SubjectFilter, &[Subject]),
+        to: &'a Subject,
+    ) -> Result<Self> {
+        let step = format!("move the dead letters of {rooms} to {to}");
+        let refused = |why: String| Failure::local(format!("{step}: {why}; nothing was changed"));
+        if chosen.iter().all(|subject| subject == to) {
+            let retry = "`unibusctl consumer dead retry` delivers them again";
+            return Err(refused("the dead letters are already in that room".into()).remedy(retry));
+        }
+        let policy = async |room: &Subject| -> Result<RoomPolicy> {
+            Ok(client.room(room).await.during(&step)?.policy.unwrap_or_default())
+        };
+        let target = policy(to).await?;
+        if !target.persist {
+            return Err(
+                refused(format!("{to} is ephemeral and stores nothing")).remedy("name a room that stores messages")
+            );
+        }
+        for subject in chosen {
+            if !target.encrypt && policy(subject).await?.encrypt {
+                let why = format!("{subject} is encrypted but {to} is not, so the nodes could read the moved messages");
+                return Err(refused(why).remedy("name an encrypted room"));
+            }
+        }
+        let publisher = publisher(client, to, |publisher| publisher).await?;
+        Ok(Self { client, to, publisher })
+    }
+
+    /// Moves the dead messages of these sequences, or all, and returns their number.
+    pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
+        let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
+        let mut letters = letters(self.client, subject, name)?;
+        let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
+        for (moved, dead) in chosen.iter().enumerate() {
+            let one = async {
+                self.copy(&mut letters, subject, name, dead).await?;
+                letters.discard(&[dead.sequence]).await.map_err(Failure::from)
+            };
+            one.await.map_err(|failure| {
+                let failure = failure.during(format!("{step}: sequence {}", dead.sequence));
+                if moved > 0 { failure.partly() } else { failure }
+            })?;
+        }
+        Ok(chosen.len() as u64)
+    }
+
+    /// Publishes a message to the other room. The time of a known failure tells a repeated command, which publishes nothing
+    /// twice within a day, from another death of the same message. Without it, twice is better than not at all.
+    async fn copy(
+        &mut self,
+        letters: &mut DeadLetters,
+        subject: &Subject,
+        name: &ConsumerName,
+        dead: &DeadMessage,
+    ) -> Result<()> {
+        let place = (subject, name, dead.sequence);
+        let found = read(letters, place, "read it").await?;
+        if let Some(refusal) = found.refusal {
+            let why = format!("it cannot be decrypted on this device: {refusal}");
+            return Err(Failure::of_code(ErrorCode::Corrupt, why)
+                .remedy(format!("unibusctl explain {subject} {}", dead.sequence)));
+        }
+        let mut message = found.message;
+        if let Some(file) = message.blob() {
+            message.body = self.copy_file(subject, file).await?.encode_to_vec().into();
+        }
+        let key = format!("dead/{}/{name}/{}/{}", message.room_id, dead.sequence, dead.failed_ms);
+        let reason = Header { name: REASON.into(), value: reason(dead) };
+        let (message, _) = MOVED.add(message, subject.as_str(), Some(reason));
+        if dead.failed_ms == 0 {
+            return self.publisher.send(message).await.map(drop).map_err(Failure::from);
+        }
+        match self.publisher.send_once(&key, PRODUCER_LIFETIME, vec![message]).await {
+            // An earlier run has published it, and the parts of a file had other places then.
+            Err(Error { code: ErrorCode::IdReused, .. }) => Ok(()),
+            sent => sent.map(drop).map_err(Failure::from),
+        }
+    }
+
+    async fn copy_file(&self, subject: &Subject, file: Blob) -> std::result::Result<Blob, Error> {
+        let mut writer = self.client.write_blob(self.to, &file.name).await?;
+        let mut reader = self.client.read_blob(subject, file)?;
+        while let Some(part) = reader.next().await? {
+            writer.write(&part).await?;
+        }
+        writer.finish().await
+    }
+}

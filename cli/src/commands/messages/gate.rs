@@ -1,0 +1,118 @@
+//! `gate`.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::json;
+use unibus_proto::input::text;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::SubjectFilter;
+use zeroize::Zeroizing;
+
+use crate::args::{GateArgs, GateCommand, Global};
+use crate::commands::people::identity::fill;
+use crate::exit::{Failure, Result};
+use crate::gate::{self, config};
+use crate::output::Output;
+
+/// Runs `gate`, or one of its commands.
+pub async fn run(args: &GateArgs, global: &Global, out: Output) -> Result<()> {
+    match &args.command {
+        None => gate::serve(args.config.clone(), global, out).await,
+        Some(GateCommand::Token { name, publish, subscribe }) => add_token(&args.config, name, publish, subscribe, out),
+    }
+}
+
+fn add_token(
+    path: &Path,
+    name: &str,
+    publish: &[SubjectFilter],
+    subscribe: &[SubjectFilter],
+    out: Output,
+) -> Result<()> {
+    if publish.is_empty() && subscribe.is_empty() {
+        return Err(Failure::usage(format!(
+            "token {name}: the token would have no rights; add --publish FILTER or --subscribe FILTER"
+        )));
+    }
+    let failed = |error| Failure::local(format!("write {}: {error}", path.display()));
+    let before = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+        Ok(written) => written.to_string(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => format!("listen = \"{}\"\n", config::LISTEN),
+        Err(error) => return Err(failed(error)),
+    };
+    let token = mint();
+    let hash = hex::encode(sha256(token.as_bytes()));
+    let list = |filters: &[SubjectFilter]| {
+        let filters: Vec<_> = filters.iter().map(|filter| format!("\"{}\"", filter.as_str())).collect();
+        format!("[{}]", filters.join(", "))
+    };
+    let end = if before.ends_with('\n') || before.is_empty() { "" } else { "\n" };
+    let written = format!(
+        "{before}{end}\n[[token]]\nname = \"{name}\"\nsha256 = \"{hash}\"\npublish = {}\nsubscribe = {}\n",
+        list(publish),
+        list(subscribe)
+    );
+    // The file is written only if the gate would accept it.
+    config::Config::parse(path, &written)?;
+    replace(path, &written).map_err(failed)?;
+    out.either("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
+    out.hint(format!(
+        "the token's hash was added to {}; the token itself is not stored\nnext: unibusctl gate --config {}",
+        path.display(),
+        path.display()
+    ));
+    Ok(())
+}
+
+/// Creates a token: a random word that cannot be guessed.
+fn mint() -> Zeroizing<String> {
+    let mut bytes = Zeroizing::new([0; 32]);
+    fill(&mut *bytes);
+    Zeroizing::new(format!("ubg_{}", URL_SAFE_NO_PAD.encode(*bytes)))
+}
+
+/// Replaces a file atomically. An existing one keeps its permissions.
+fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    let fresh = path.with_extension(format!("{}.tmp", std::process::id()));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).and_then(|()| {
+        if let Ok(before) = fs::metadata(path) {
+            fs::set_permissions(&fresh, before.permissions())?;
+        }
+        fs::rename(&fresh, path)
+    });
+    if written.is_err() {
+        drop(fs::remove_file(&fresh));
+    }
+    written
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_are_added_and_only_their_hash_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("gate.toml");
+        let out = Output { json: true, out_tty: false, err_tty: false };
+        let all = ["ops.>".parse().unwrap()];
+        add_token(&path, "ci", &all, &[], out).unwrap();
+        add_token(&path, "board", &[], &all, out).unwrap();
+        let config = config::Config::load(&path).unwrap();
+        let names: Vec<_> = config.token.iter().map(|token| &*token.name).collect();
+        assert_eq!(names, ["ci", "board"]);
+        let text = fs::read_to_string(&path).unwrap();
+        assert!(!text.contains("ubg_"), "{text}");
+        let again = add_token(&path, "ci", &all, &[], out).unwrap_err();
+        assert!(again.message.contains("two tokens"), "{again:?}");
+        assert!(add_token(&path, "none", &[], &[], out).is_err());
+        assert_eq!(fs::read_to_string(&path).unwrap(), text, "a refused one changes nothing");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}

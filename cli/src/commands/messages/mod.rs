@@ -1,0 +1,16 @@
+//! Commands that publish, read and work on messages and files.
+
+pub mod agent;
+pub mod blob;
+pub mod consume;
+pub mod consumer;
+pub mod explain;
+pub mod gate;
+pub mod mcp;
+pub mod origin;
+pub mod program;
+pub mod publish;
+pub mod range;
+pub mod request;
+pub mod sink;
+pub mod subscribe;

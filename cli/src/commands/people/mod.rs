@@ -1,0 +1,9 @@
+//! Commands that manage users, their rights, their devices and their keys.
+
+pub mod device;
+pub mod grant;
+pub mod identity;
+pub mod key;
+pub mod service;
+pub mod trust;
+pub mod user;

@@ -1,0 +1,109 @@
+//! Backups of the cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream;
+use tokio::sync::mpsc;
+use tonic::Streaming;
+use unibus_proto::limits::DECODE_BYTES_MAX;
+use unibus_proto::v1::backup_service_client::BackupServiceClient;
+use unibus_proto::v1::create_backup_response::Part;
+use unibus_proto::v1::{BackupRecord, CreateBackupRequest, CreateBackupResponse};
+
+use crate::transport::core::{CallFuture, Rpc};
+use crate::transport::link::{Watch, until};
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error};
+
+/// Time limit for the snapshot of a group, which a node writes before it answers.
+const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
+/// Time limit for the next bytes of a file.
+const BYTES_PATIENCE: Duration = Duration::from_secs(60);
+
+/// A backup whose files can be fetched. The node keeps them until this is dropped.
+pub struct Backup<P: Platform> {
+    platform: P,
+    record: BackupRecord,
+    requests: mpsc::UnboundedSender<CreateBackupRequest>,
+    bytes_per_second: u64,
+    answers: Streaming<CreateBackupResponse>,
+    watch: Watch,
+}
+
+impl<P: Platform> Client<P> {
+    /// Takes a snapshot of every group on one node. Everything that was acknowledged before the call is in it.
+    pub async fn create_backup(&self) -> Result<Backup<P>, Error> {
+        let attempt = |rpc: Rpc| {
+            let (requests, mut outgoing) = mpsc::unbounded_channel();
+            requests.send(CreateBackupRequest::default()).expect("its receiver is here");
+            let request = rpc.request(stream::poll_fn(move |context| outgoing.poll_recv(context)));
+            let answer: CallFuture<_> = Box::pin(async move {
+                let mut client = BackupServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
+                let answers = client.create_backup(request).await?;
+                Ok(answers.map(|answers| (requests, answers, rpc.watch)))
+            });
+            answer
+        };
+        let (requests, answers, watch) = self.core.wait(&self.core.target(Target::Any), attempt).await?;
+        let platform = self.core.platform.clone();
+        let mut backup =
+            Backup { platform, record: BackupRecord::default(), requests, bytes_per_second: 0, answers, watch };
+        backup.read_record().await?;
+        Ok(backup)
+    }
+}
+
+impl<P: Platform> Backup<P> {
+    async fn read_record(&mut self) -> Result<(), Error> {
+        loop {
+            match self.part(SNAPSHOT_PATIENCE).await? {
+                Part::Source(source) => self.record.source = Some(source),
+                Part::Group(group) => self.record.groups.push(group),
+                Part::Chunk(_) => return Err(Error::lost("the node sent data that was not requested")),
+            }
+            let shards = self.record.source.as_ref().map_or(0, |source| source.shards as usize);
+            if self.record.groups.len() > shards {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The cluster, its snapshots and their files.
+    pub fn record(&self) -> &BackupRecord {
+        &self.record
+    }
+
+    /// Sets the rate of files that are asked for from now on. 0, the default: the node sends them as fast as it can, and
+    /// slower while the cluster stores messages.
+    pub fn set_rate(&mut self, bytes_per_second: u64) {
+        self.bytes_per_second = bytes_per_second;
+    }
+
+    /// Asks for the file with this hash. Files arrive in the order in which they were asked for.
+    pub fn ask(&self, hash: &[u8; 32]) {
+        // If the stream has ended, the next read says so.
+        let (file, bytes_per_second) = (Bytes::copy_from_slice(hash), self.bytes_per_second);
+        let _ = self.requests.send(CreateBackupRequest { file, bytes_per_second });
+    }
+
+    /// The next bytes of the file that was asked for first. Not cancel safe.
+    pub async fn next(&mut self) -> Result<Bytes, Error> {
+        match self.part(BYTES_PATIENCE).await? {
+            Part::Chunk(chunk) => Ok(chunk.data),
+            Part::Source(_) | Part::Group(_) => Err(Error::lost("the node sent a snapshot, expected bytes of a file")),
+        }
+    }
+
+    async fn part(&mut self, patience: Duration) -> Result<Part, Error> {
+        let begun = self.platform.now();
+        let answer = until(&self.platform, || self.watch.no_data_at(begun, patience), self.answers.message()).await;
+        let answer = answer.ok_or_else(|| Error::lost(format_args!("the node has sent nothing for {patience:?}")))?;
+        match answer.map_err(|status| Error::from_status(&status))? {
+            Some(CreateBackupResponse { part: Some(part) }) => Ok(part),
+            Some(_) => Err(Error::lost("the node sent a part that this version does not know")),
+            None => Err(Error::lost("the node has ended the backup")),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Grants: rights on rooms beyond membership. Changing them needs the cluster's admin role.
+
+use unibus_proto::id::Handle;
+use unibus_proto::limits::PAGE_MAX;
+use unibus_proto::principal::Principal;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::grant_service_client::GrantServiceClient;
+use unibus_proto::v1::{self, Grant, Right};
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error};
+
+unary!(grant_add, GrantServiceClient, add_grant, v1::AddGrantRequest, v1::AddGrantResponse);
+unary!(grant_remove, GrantServiceClient, remove_grant, v1::RemoveGrantRequest, v1::RemoveGrantResponse);
+unary!(read grants_page, GrantServiceClient, list_grants, v1::ListGrantsRequest, v1::ListGrantsResponse);
+unary!(read access_check, GrantServiceClient, check_access, v1::CheckAccessRequest, v1::CheckAccessResponse);
+
+impl<P: Platform> Client<P> {
+    /// Grants rights on all plaintext rooms of a filter. Returns all grants of the principal.
+    pub async fn add_grant(
+        &self,
+        principal: &Principal,
+        filter: &SubjectFilter,
+        rights: &[Right],
+    ) -> Result<v1::AddGrantResponse, Error> {
+        let (request_id, principal) = (self.request_id(), principal.to_string());
+        let request = v1::AddGrantRequest { request_id, principal, grant: Some(grant(filter, rights)) };
+        self.core.grant_add(&self.core.target(Target::Any), request).await
+    }
+
+    /// Withdraws rights that were granted on exactly this filter. Streams that depend on them end.
+    pub async fn remove_grant(
+        &self,
+        principal: &Principal,
+        filter: &SubjectFilter,
+        rights: &[Right],
+    ) -> Result<v1::RemoveGrantResponse, Error> {
+        let (request_id, principal) = (self.request_id(), principal.to_string());
+        let request = v1::RemoveGrantRequest { request_id, principal, grant: Some(grant(filter, rights)) };
+        self.core.grant_remove(&self.core.target(Target::Any), request).await
+    }
+
+    /// The grants of one principal, or of all.
+    pub async fn list_grants(&self, principal: Option<&Principal>) -> Result<Vec<v1::PrincipalGrants>, Error> {
+        let principal = principal.map(Principal::to_string).unwrap_or_default();
+        let (mut found, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListGrantsRequest { principal: principal.clone(), page_size: PAGE_MAX, page_token };
+            let page = self.core.grants_page(&self.core.target(Target::Any), request).await?;
+            found.extend(page.principals);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Checks whether a user has a right, and returns the rule that decides. `None` stands for the caller; checking
+    /// others needs the admin role.
+    pub async fn check_access(
+        &self,
+        user: Option<&Handle>,
+        right: Right,
+        subject: &Subject,
+    ) -> Result<v1::CheckAccessResponse, Error> {
+        let user = user.map(Handle::to_string).unwrap_or_default();
+        let request = v1::CheckAccessRequest { user, right: right.into(), subject: subject.to_string() };
+        self.core.access_check(&self.core.target(Target::Any), request).await
+    }
+}
+
+fn grant(filter: &SubjectFilter, rights: &[Right]) -> Grant {
+    Grant { filter: filter.to_string(), rights: rights.iter().map(|&right| right.into()).collect() }
+}

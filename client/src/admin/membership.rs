@@ -1,0 +1,72 @@
+//! The cluster's nodes and changes of their membership. Needs the cluster's admin role.
+
+use unibus_proto::v1;
+use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
+use unibus_proto::v1::enrollment_service_client::EnrollmentServiceClient;
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error};
+
+unary!(read nodes_list, ClusterServiceClient, list_nodes, v1::ListNodesRequest, v1::ListNodesResponse);
+unary!(node_add, ClusterServiceClient, add_node, v1::AddNodeRequest, v1::AddNodeResponse);
+unary!(node_drain, ClusterServiceClient, drain_node, v1::DrainNodeRequest, v1::DrainNodeResponse);
+unary!(node_undrain, ClusterServiceClient, undrain_node, v1::UndrainNodeRequest, v1::UndrainNodeResponse);
+unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1::RemoveNodeResponse);
+unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
+unary!(
+    enrollment_attend,
+    EnrollmentServiceClient,
+    attend_enrollment,
+    v1::AttendEnrollmentRequest,
+    v1::AttendEnrollmentResponse
+);
+
+impl<P: Platform> Client<P> {
+    /// Serves a join token for a few seconds: a host may use it, and gets `admission` as the answer. Returns the
+    /// host's application; the holder of the token checks who wrote it.
+    pub async fn attend_enrollment(
+        &self,
+        token_id: [u8; 16],
+        admission: Option<v1::Letter>,
+    ) -> Result<Option<v1::Letter>, Error> {
+        let request = v1::AttendEnrollmentRequest { token_id: token_id.to_vec().into(), admission };
+        Ok(self.core.enrollment_attend(&self.core.target(Target::Any), request).await?.application)
+    }
+
+    /// The nodes, those that ask to join, and those that were removed.
+    pub async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
+        self.core.nodes_list(&self.core.target(Target::Any), v1::ListNodesRequest {}).await
+    }
+
+    /// Admits a node (name or id) that asks to join. The groups follow.
+    pub async fn add_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::AddNodeRequest { request_id: self.request_id(), node: node.into() };
+        Ok(self.core.node_add(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Drains a node (name or id): it leads nothing from now on. The leaderships move in the background.
+    pub async fn drain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::DrainNodeRequest { request_id: self.request_id(), node: node.into() };
+        Ok(self.core.node_drain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Lets a drained node (name or id) lead again.
+    pub async fn undrain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::UndrainNodeRequest { request_id: self.request_id(), node: node.into() };
+        Ok(self.core.node_undrain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Removes a node (name or id) for good. The groups follow.
+    pub async fn remove_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::RemoveNodeRequest { request_id: self.request_id(), node: node.into() };
+        Ok(self.core.node_remove(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Replaces `node` by the node `with`, which asks to join (names or ids). The groups follow.
+    pub async fn replace_node(&self, node: &str, with: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::ReplaceNodeRequest { request_id: self.request_id(), node: node.into(), with: with.into() };
+        Ok(self.core.node_replace(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+}

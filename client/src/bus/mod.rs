@@ -1,0 +1,198 @@
+//! The front door: one handle that publishes to any room and reads it, encrypted or not.
+
+mod close;
+mod files;
+mod import;
+mod read;
+mod request;
+pub(crate) mod requester;
+pub(crate) mod room_publisher;
+mod rooms;
+mod serve;
+mod subscribe;
+pub(crate) mod worker;
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use unibus_proto::files::{Identity, data_dir};
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::{Room, RoomPolicy};
+
+pub use files::{FileReader, FileWriter, StoredFile};
+pub use import::Importer;
+pub use read::{Entry, Page, Reader};
+pub use rooms::AddedMember;
+pub use serve::{Request, Service};
+pub use subscribe::{Messages, Subscribe};
+
+use crate::e2e::{KeyStore, Sealer, Seals, Trust};
+use crate::{
+    Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, PublisherBuilder, RoomPublisher, TokioPlatform,
+};
+
+/// The state that all buses and publishers of one client share.
+#[derive(Default)]
+pub(crate) struct BusState {
+    pub pending: close::Pending,
+    lines: request::Lines,
+}
+
+/// A signed-in device of a user. Clones share the connections.
+///
+/// ```no_run
+/// # async fn tour() -> Result<(), unibus_client::Error> {
+/// use unibus_client::Unibus;
+///
+/// let bus = Unibus::connect("dev").await?;
+/// bus.create_room("team.secrets").await?;
+/// bus.publisher("team.secrets").await?.send("hello").await?;
+///
+/// let mut messages = bus.subscribe("team.>").from_earliest().await?;
+/// while let Some(message) = messages.next().await {
+///     let message = message?;
+///     println!("{}: {}", message.user, String::from_utf8_lossy(&message.body));
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Unibus {
+    client: Client,
+    /// The sealer of which each reader and publisher gets a fork.
+    keys: std::sync::Arc<Sealer<TokioPlatform>>,
+}
+
+fn invalid(step: &str, why: impl Display) -> Error {
+    Error::new(ErrorCode::Invalid, format!("{step}: {why}"))
+}
+
+fn subject(text: &str) -> Result<Subject, Error> {
+    text.parse().map_err(|why| invalid(&format!("room {text:?}"), why))
+}
+
+/// Returns the filter that selects only this room.
+fn filter_of(subject: &Subject) -> SubjectFilter {
+    subject.as_str().parse().expect("a subject is a filter that selects itself")
+}
+
+fn room_id(room: &Room) -> Result<RoomId, Error> {
+    RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
+}
+
+impl Unibus {
+    /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
+    pub async fn connect(profile: &str) -> Result<Self, Error> {
+        Self::from_credentials(&Credentials::from_profile(profile)?).await
+    }
+
+    /// Signs in with an identity at one of the nodes (host:port), which must be certified by the authority in `ca`.
+    pub async fn from_identity(
+        identity: Identity,
+        ca: &Path,
+        nodes: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Self, Error> {
+        let client = Client::connect(TokioPlatform::from_ca_file(ca)?, ClientConfig::new(nodes), identity).await?;
+        Ok(Self::from_client(client))
+    }
+
+    /// Uses a client with a configuration of its own. Nothing is sent yet.
+    pub fn from_client(client: Client) -> Self {
+        let store = data_dir().map_or_else(KeyStore::in_memory, |dir| KeyStore::in_dir(dir.join("keys")));
+        Self { keys: Sealer::with_store(client.clone(), store).into(), client }
+    }
+
+    /// Sets the directory of the key store, in place of the user's data directory. Rooms with letters need it to outlive
+    /// the program: a device without it cannot read their older messages.
+    pub fn keys_in(self, dir: impl Into<PathBuf>) -> Self {
+        Self { keys: self.keys().keeping(KeyStore::in_dir(dir)).into(), ..self }
+    }
+
+    /// Keeps the key store in memory, so that nothing is written to disk. That suffices for rooms with keyrings.
+    pub fn keys_in_memory(self) -> Self {
+        Self { keys: self.keys().keeping(KeyStore::in_memory()).into(), ..self }
+    }
+
+    /// Refuses rooms and users that contradict a trust file.
+    pub fn trusting(self, trust: Trust) -> Self {
+        Self { keys: self.keys().trusting(trust).into(), ..self }
+    }
+
+    /// Returns the administration of this device's keys: backups, sharing with other devices, and trusted users.
+    pub fn keys(&self) -> Sealer<TokioPlatform> {
+        self.keys.fork()
+    }
+
+    /// Returns the client underneath, which has users, grants, consumers and the cluster's administration. Its reads
+    /// do not decrypt. The call does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let rooms = bus.client().list_rooms(None).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn sealer(&self) -> Result<Sealer<TokioPlatform>, Error> {
+        Ok(self.keys())
+    }
+
+    /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
+    /// `ALREADY_EXISTS` if the subject is taken.
+    ///
+    /// Not cancel safe: a cancelled call may have created the room. [`ensure_room`](Self::ensure_room) can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.create_room("team.secrets").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
+        let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+        self.client.create_room(&subject(room)?, policy).await
+    }
+
+    /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.secrets").await?;
+    /// publisher.send("hello").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher, Error> {
+        self.publisher_with(room, |publisher| publisher).await
+    }
+
+    /// Opens a publisher with settings: a name, an earlier run to continue, a time limit. If earlier runs have
+    /// published, the caller leaves out the first [`RoomPublisher::published_before`] messages.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher_with("ops.log", |publisher| publisher.named("import")).await?;
+    /// println!("skip {} messages", publisher.published_before());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publisher_with(
+        &self,
+        room: &str,
+        set: impl FnOnce(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform>,
+    ) -> Result<RoomPublisher, Error> {
+        let subject = subject(room)?;
+        let sealer = self.sealer()?;
+        let room = self.client.room_to_publish((&subject).into()).await?;
+        let seals = Seals::of_room(sealer, &subject, &room).await?;
+        RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject).in_room(room))).await
+    }
+}

@@ -1,0 +1,467 @@
+//! Requests and replies: a question to the repliers of a room, and the answer of one of them.
+//!
+//! All steps are ordinary messages of the room, usually an ephemeral one. Each has one of these headers, with the
+//! random id of its request (32 hex digits):
+//!
+//! 1. `unibus-ask`, without a body: asks for a free replier. Repeated until one offers.
+//! 2. `unibus-offer`, from a free replier. The first one wins.
+//! 3. `unibus-request`: the question, for the producer that `unibus-to` names (16 hex digits); the other repliers
+//!    are free again. Repeated at growing intervals until the reply arrives, as ephemeral messages may be lost.
+//! 4. `unibus-reply`: the answer, from the same device and producer. The header `unibus-failed` marks a reason why
+//!    there is none. Before it may come `unibus-part`, the beginning of the answer while the work goes on, for the
+//!    asker to look at: the byte at which a part begins is in `unibus-offset`.
+//!
+//! A replier works on a request once: when the request is repeated, so is the answer. In an encrypted room nodes see
+//! these headers and the sender, but neither the question nor the answer.
+//!
+//! A stored room keeps all of these messages, and so a record of who asked what. Its consumers would deliver
+//! questions and answers as jobs, so a room that has consumers takes no requests.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::time::Duration;
+
+use unibus_proto::code::Outcome;
+use unibus_proto::id::RequestId;
+use unibus_proto::subject::Subject;
+
+use crate::e2e::{Opener, Sealer, Seals};
+use crate::transport::platform::{Platform, random, timeout};
+use crate::{
+    Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, Start, SubscribeOptions, Subscription,
+    TokioPlatform,
+};
+
+pub(crate) const ASK: &str = "unibus-ask";
+pub(crate) const OFFER: &str = "unibus-offer";
+pub(crate) const REQUEST: &str = "unibus-request";
+pub(crate) const REPLY: &str = "unibus-reply";
+pub(crate) const PART: &str = "unibus-part";
+pub(crate) const OFFSET: &str = "unibus-offset";
+pub(crate) const TO: &str = "unibus-to";
+const FAILED: &str = "unibus-failed";
+
+/// First and longest pause before a message is repeated; each pause is twice the one before. The time that an
+/// answer needs to travel is added.
+const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+const REQUEST_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Time for which an offer is valid: a requester that has not taken it by then has taken another one, or is gone.
+pub(crate) const OFFER_STANDS: Duration = Duration::from_millis(200);
+/// Time for a message and its answer to travel, in latencies of a publish: up, between nodes and down, both ways.
+const TRAVEL_LATENCIES: u32 = 4;
+/// Maximum of that time: 300 ms on each of those paths. A slower publish was large, or met a failover.
+const TRAVEL_TIME_MAX: Duration = Duration::from_secs(2);
+/// Requesters that are remembered. The latest is served first; forgotten ones ask again.
+pub(crate) const ASKED_MAX: usize = 256;
+/// Answers kept for repetition, and requests known to be done: more than arrive while a request is repeated.
+const ANSWERS_KEPT: usize = 32;
+const DONE_KEPT: usize = 65_536;
+
+/// A message of the protocol, with its kind and the id of its request.
+pub(crate) type Heard = (&'static str, RequestId, Received);
+
+/// The answer to a request.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Reply {
+    /// The answer, with its sender.
+    pub message: Received,
+    /// The replier could not do the work; the body gives the reason.
+    pub failed: bool,
+}
+
+/// A request that a replier has to answer.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Asked {
+    /// The question, with its sender.
+    pub message: Received,
+    id: RequestId,
+}
+
+/// The answers that a replier has given.
+#[derive(Default)]
+pub(crate) struct Answers {
+    by_request: BTreeMap<RequestId, Message>,
+    /// Oldest first.
+    order: VecDeque<RequestId>,
+    /// Number of answers that are kept in addition to [`ANSWERS_KEPT`].
+    extra: usize,
+}
+
+impl Answers {
+    /// Creates the memory of a replier with parallel handlers, whose answers may all be lost at once.
+    pub fn for_handlers(parallel: usize) -> Self {
+        Self { extra: parallel.min(DONE_KEPT), ..Self::default() }
+    }
+
+    pub fn get(&self, to: RequestId) -> Option<&Message> {
+        self.by_request.get(&to)
+    }
+
+    pub fn keep(&mut self, to: RequestId, answer: Message) {
+        if self.by_request.insert(to, answer).is_some() {
+            return;
+        }
+        self.order.push_back(to);
+        if let Some(old) = self.order.len().checked_sub(ANSWERS_KEPT + self.extra + 1) {
+            self.by_request.insert(self.order[old], failed("it was answered, but the answer is no longer kept"));
+        }
+        if self.order.len() > DONE_KEPT
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.by_request.remove(&oldest);
+        }
+    }
+}
+
+/// The expected time until the answer to a message arrives, by the latency of publishing it.
+pub(crate) fn travel_time(latency: Duration) -> Duration {
+    TRAVEL_TIME_MAX.min(TRAVEL_LATENCIES * latency)
+}
+
+pub(crate) fn failed(why: impl Into<String>) -> Message {
+    Message::new(why.into()).header(FAILED, "true")
+}
+
+/// Recognises a message of the protocol.
+pub(crate) fn heard(message: Received) -> Option<Heard> {
+    let id = |kind| Some((kind, message.header(kind)?.parse().ok()?));
+    let (kind, id) = [ASK, OFFER, REQUEST, REPLY, PART].into_iter().find_map(id)?;
+    Some((kind, id, message))
+}
+
+/// Ignores the failure to publish a message that the protocol repeats, or asks for again.
+pub(crate) fn unless_repeatable(sent: Result<Ack, Error>) -> Result<(), Error> {
+    match sent {
+        Err(error) if error.is_transient() || error.outcome == Outcome::Unknown => Ok(()),
+        answer => answer.map(drop),
+    }
+}
+
+/// A requester's access to its room, which it may have to itself or share with other requests.
+pub(crate) trait Exchange {
+    type Platform: Platform;
+
+    fn platform(&self) -> &Self::Platform;
+    /// Publishes a message of a request.
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
+    /// Returns the next message of the protocol, or `None` if none arrives by `until`.
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error>;
+    /// Returns whether a message has arrived in part.
+    fn is_downloading(&self) -> bool;
+}
+
+/// Both directions of a room.
+struct Talk<P: Platform> {
+    platform: P,
+    publisher: Publisher,
+    seals: Seals<P>,
+    subscription: Subscription<P>,
+    opener: Opener<P>,
+}
+
+impl<P: Platform> Talk<P> {
+    async fn open(client: &Client<P>, room: &Subject, keys: &Path) -> Result<Self, Error> {
+        let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
+        let sealer = || Sealer::new(client.clone(), keys);
+        let found = client.room_to_publish(room.into()).await?;
+        let seals = Seals::of_room(sealer(), room, &found).await?;
+        let subscription = client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
+        let publisher = client.publisher(room).in_room(found).open().await?;
+        let (platform, opener) = (client.core.platform.clone(), Opener::new(sealer()));
+        Ok(Self { platform, publisher, seals, subscription, opener })
+    }
+
+    /// Publishes a message of a request. One that may not have arrived is repeated, or asked for again.
+    async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
+        let message = message.header(kind, id.to_string());
+        unless_repeatable(self.seals.send(&self.publisher, message).await)
+    }
+
+    /// The next message that belongs to a request, with its kind and request id. `None` if none arrives by `until`.
+    async fn hear(&mut self, until: Option<Duration>) -> Result<Option<Heard>, Error> {
+        loop {
+            let next = self.subscription.next();
+            let next = match until {
+                Some(until) => timeout(&self.platform, until.saturating_sub(self.platform.now()), next).await,
+                None => Some(next.await),
+            };
+            let Some(next) = next else { return Ok(None) };
+            let ended = || Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one");
+            // A message that was taken is handled, however long its key takes.
+            let (Item::Message(message), None) = self.opener.open(next.ok_or_else(ended)??).await? else { continue };
+            if let Some(heard) = heard(message) {
+                return Ok(Some(heard));
+            }
+        }
+    }
+}
+
+impl<P: Platform> Exchange for Requester<P> {
+    type Platform = P;
+
+    fn platform(&self) -> &P {
+        &self.0.platform
+    }
+
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        self.0.say(kind, id, message).await
+    }
+
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
+        self.0.hear(Some(until)).await
+    }
+
+    fn is_downloading(&self) -> bool {
+        self.0.subscription.is_downloading()
+    }
+}
+
+/// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
+async fn ask(
+    exchange: &mut impl Exchange,
+    (kind, id, message): (&'static str, RequestId, Message),
+    (mut pause, pause_max): (Duration, Duration),
+    ends: Duration,
+    mut wants: impl FnMut(&str, &Received) -> bool,
+) -> Result<Option<Heard>, Error> {
+    let platform = exchange.platform().clone();
+    let mut is_due = true;
+    while platform.now() < ends {
+        let begun = platform.now();
+        if is_due {
+            let said = exchange.say(kind, id, message.clone());
+            timeout(&platform, ends.saturating_sub(begun), said).await.transpose()?;
+        }
+        let latency = platform.now() - begun;
+        // The receiver of a large message needs about as long for it as the sender did.
+        let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
+        while let Some((kind, of, heard)) = exchange.hear(again).await? {
+            if of == id && wants(kind, &heard) {
+                return Ok(Some((kind, id, heard)));
+            }
+        }
+        // The message that is arriving may be the answer.
+        is_due = !exchange.is_downloading();
+        pause = pause_max.min(2 * pause);
+    }
+    Ok(None)
+}
+
+/// Asks for a free replier until `ends`, and returns the first offer. `patience` is only named in the error.
+pub(crate) async fn find_replier(
+    exchange: &mut impl Exchange,
+    id: RequestId,
+    ends: Duration,
+    patience: Duration,
+) -> Result<Heard, Error> {
+    let offer = ask(exchange, (ASK, id, Message::default()), ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
+    offer.ok_or_else(|| {
+        let message = format!(
+            "no replier offered to answer the request within {patience:?}: either no program is serving requests in \
+             this room, or all of them are busy, or the timeout is too short for the network; start a replier, or \
+             raise the timeout"
+        );
+        Error::new(ErrorCode::Overloaded, message)
+    })
+}
+
+/// Sends the question to the replier that made `offer`, and waits for its answer until `ends`.
+pub(crate) async fn put_question(
+    exchange: &mut impl Exchange,
+    offer: Heard,
+    question: Message,
+    ends: Duration,
+    patience: Duration,
+    mut show: impl FnMut(&[u8]),
+) -> Result<Reply, Error> {
+    let (_, id, Received { user, device, producer, .. }) = offer;
+    let request = (REQUEST, id, question.header(TO, producer.to_string()));
+    let mut shown: usize = 0;
+    let is_answer = |kind: &str, heard: &Received| {
+        let is_theirs = (heard.device, heard.producer) == (device, producer);
+        let continues = || heard.header(OFFSET).and_then(|at| at.parse().ok()) == Some(shown);
+        if is_theirs && kind == PART && continues() {
+            show(&heard.body);
+            shown += heard.body.len();
+        }
+        is_theirs && kind == REPLY
+    };
+    let answer = ask(exchange, request, REQUEST_AGAIN, ends, is_answer).await?;
+    let (_, _, message) = answer
+        .ok_or_else(|| Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}")))?;
+
+    let failed = message.header(FAILED).is_some();
+    if let Some(rest) = message.body.get(shown..).filter(|rest| !failed && !rest.is_empty()) {
+        show(rest);
+    }
+    Ok(Reply { failed, message })
+}
+
+/// Asks the repliers of a room, one question at a time.
+pub struct Requester<P: Platform = TokioPlatform>(Talk<P>);
+
+/// Answers the requests of a room, one at a time. Any number of repliers share the work.
+pub struct Replier<P: Platform = TokioPlatform> {
+    talk: Talk<P>,
+    me: String,
+    /// Requests that wait for an offer; the latest is last.
+    asked: Vec<RequestId>,
+    /// The request that was offered an answer, and the end of the offer.
+    offered: Option<(RequestId, Duration)>,
+    answers: Answers,
+}
+
+impl<P: Platform> Client<P> {
+    /// Opens a room to ask its repliers. `keys` is the directory for the keys of encrypted rooms. `INVALID`: the room
+    /// has consumers.
+    pub async fn requester(&self, room: &Subject, keys: &Path) -> Result<Requester<P>, Error> {
+        self.check_no_jobs(room).await?;
+        Talk::open(self, room, keys).await.map(Requester)
+    }
+
+    /// Refuses a room whose messages are delivered as jobs.
+    async fn check_no_jobs(&self, room: &Subject) -> Result<(), Error> {
+        if !self.room(room).await?.policy.is_some_and(|policy| policy.persist) {
+            return Ok(());
+        }
+        self.check_no_consumers(room).await
+    }
+
+    /// Refuses a stored room that has consumers.
+    pub(crate) async fn check_no_consumers(&self, room: &Subject) -> Result<(), Error> {
+        let (mine, others) = self.all_consumers(room).await?;
+        if mine + others == 0 {
+            return Ok(());
+        }
+        let consumers = match mine + others {
+            1 => "a consumer, whose workers".into(),
+            count => format!("{count} consumers, whose workers"),
+        };
+        let message = format!(
+            "room {room} stores its messages and has {consumers} would receive the request and the reply as if they \
+             were jobs, so the request was not sent. Use an ephemeral room, or a room without consumers"
+        );
+        Err(Error::new(ErrorCode::Invalid, message))
+    }
+
+    /// Opens a room to answer its requests. `keys` is the directory for the keys of encrypted rooms.
+    pub async fn replier(&self, room: &Subject, keys: &Path) -> Result<Replier<P>, Error> {
+        let talk = Talk::open(self, room, keys).await?;
+        let me = talk.publisher.producer_id().to_string();
+        Ok(Replier { talk, me, asked: Vec::new(), offered: None, answers: Answers::default() })
+    }
+}
+
+impl<P: Platform> Requester<P> {
+    /// Asks the first free replier, and waits for the answer for up to `patience`. `OVERLOADED`: no replier was free,
+    /// and nothing happened. `OUTCOME_UNKNOWN`: a replier was given the question, and may have done the work.
+    pub async fn request(&mut self, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
+        self.request_in_parts(question, patience, |_| {}).await
+    }
+
+    /// As [`request`](Self::request), and shows the answer while it grows, if the replier sends it so. All parts
+    /// together are the answer, whatever was lost on the way. A replier that fails may have shown some already.
+    pub async fn request_in_parts(
+        &mut self,
+        question: impl Into<Message>,
+        patience: Duration,
+        show: impl FnMut(&[u8]),
+    ) -> Result<Reply, Error> {
+        let question = question.into();
+        question.check()?;
+        let id = RequestId(random(&self.0.platform));
+        let ends = self.0.platform.now() + patience;
+        let offer = find_replier(self, id, ends, patience).await?;
+        put_question(self, offer, question, ends, patience, show).await
+    }
+}
+
+impl<P: Platform> Replier<P> {
+    /// The next request, for this replier alone. If it is neither answered nor refused, no other replier gets it.
+    pub async fn next(&mut self) -> Result<Asked, Error> {
+        loop {
+            let until = self.offer().await?;
+            let Some((kind, id, message)) = self.talk.hear(until).await? else {
+                self.offered = None;
+                continue;
+            };
+            let is_offered = self.offered.is_some_and(|(to, _)| to == id);
+            // A requester with an offer of another replier needs none.
+            self.asked.retain(|asked| *asked != id);
+            match kind {
+                ASK if !is_offered => {
+                    self.asked.push(id);
+                    let surplus = self.asked.len().saturating_sub(ASKED_MAX);
+                    self.asked.drain(..surplus);
+                }
+                REQUEST => {
+                    if is_offered {
+                        self.offered = None;
+                    }
+                    if message.header(TO) != Some(&self.me) {
+                        continue;
+                    }
+                    if let Some(answer) = self.answers.get(id) {
+                        self.talk.say(REPLY, id, answer.clone()).await?;
+                        continue;
+                    }
+                    self.answers.keep(id, failed("the replier gave up on the request"));
+                    return Ok(Asked { message, id });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Answers a request.
+    pub async fn reply(&mut self, to: &Asked, answer: impl Into<Message>) -> Result<(), Error> {
+        let answer = answer.into();
+        answer.check()?;
+        self.answers.keep(to.id, answer.clone());
+        self.talk.say(REPLY, to.id, answer).await
+    }
+
+    /// Shows the requester a part of the answer that is still to come; `offset` is the number of bytes before it. The
+    /// whole answer must follow with [`reply`](Self::reply): parts may be lost.
+    pub async fn show(&mut self, to: &Asked, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
+        let part = part.into().header(OFFSET, offset.to_string());
+        part.check()?;
+        self.talk.say(PART, to.id, part).await
+    }
+
+    /// Answers that a request cannot be carried out, with the reason.
+    pub async fn refuse(&mut self, to: &Asked, why: String) -> Result<(), Error> {
+        self.reply(to, failed(why)).await
+    }
+
+    /// Offers to answer the latest requester, who is most likely still waiting. Returns the end of the offer.
+    async fn offer(&mut self) -> Result<Option<Duration>, Error> {
+        if self.offered.is_none()
+            && let Some(id) = self.asked.pop()
+        {
+            let begun = self.talk.platform.now();
+            self.talk.say(OFFER, id, Message::default()).await?;
+            let now = self.talk.platform.now();
+            self.offered = Some((id, now + OFFER_STANDS + travel_time(now - begun)));
+        }
+        Ok(self.offered.map(|(_, until)| until))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_worked_on_stays_known_when_its_answer_is_not_kept() {
+        let (mut answers, id) = (Answers::default(), |number: usize| RequestId((number as u128).to_be_bytes()));
+        for number in 0..DONE_KEPT + 10 {
+            answers.keep(id(number), failed("the replier gave up on the request"));
+            answers.keep(id(number), Message::new("answer"));
+        }
+        assert_eq!((answers.order.len(), answers.by_request.len()), (DONE_KEPT, DONE_KEPT));
+        let whole = answers.by_request.values().filter(|answer| answer.body == "answer").count();
+        assert_eq!((whole, answers.by_request.contains_key(&id(9))), (ANSWERS_KEPT, false));
+        assert!(answers.by_request[&id(10)].headers.iter().any(|header| header.name == FAILED));
+    }
+}

@@ -1,0 +1,152 @@
+//! The nodes of a profile: those that its user wrote, and those that were learnt from the cluster since.
+//!
+//! Learnt addresses are in a file beside the profile, which stays as it was written. So a profile still connects when
+//! all its nodes were replaced, one after another.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::transport::platform::Platform;
+use crate::{Client, ClientConfig};
+
+const FORMAT: &str = "unibus.nodes.v1";
+
+/// The addresses with which a profile reaches its cluster.
+#[derive(Clone, Debug)]
+pub struct ProfileNodes {
+    profile: PathBuf,
+    written: Vec<String>,
+    learnt: Learnt,
+}
+
+/// The file with learnt addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Learnt {
+    format: String,
+    /// The addresses that the profile had; for others, nothing was learnt.
+    written: Vec<String>,
+    /// host:port of the nodes' gRPC listeners, as the cluster names them.
+    nodes: Vec<String>,
+    /// No written address is one of a node any more, and another one answered.
+    all_replaced: bool,
+}
+
+impl ProfileNodes {
+    /// The addresses `written` in the file `profile`, with those that were learnt for it. A damaged file of learnt
+    /// addresses is as good as none.
+    pub fn of(profile: &Path, written: &[String]) -> Self {
+        let text = fs::read_to_string(learnt_path(profile)).unwrap_or_default();
+        let learnt = serde_json::from_str(&text).ok();
+        let learnt = learnt.filter(|it: &Learnt| it.format == FORMAT && it.written == written);
+        Self { profile: profile.into(), written: written.into(), learnt: learnt.unwrap_or_default() }
+    }
+
+    /// Learnt addresses that the profile does not name.
+    pub fn learnt(&self) -> impl Iterator<Item = &String> {
+        self.learnt.nodes.iter().filter(|node| !self.written.contains(node))
+    }
+
+    /// The settings of a client that begins with the addresses that should work.
+    pub fn config(&self) -> ClientConfig {
+        ClientConfig::new(if self.learnt.all_replaced { &self.learnt.nodes } else { &self.written })
+    }
+
+    /// Tells a client of the addresses that its configuration lacks, for when none of the others answers.
+    pub fn complete<P: Platform>(&self, client: &Client<P>) {
+        client.add_nodes(if self.learnt.all_replaced { &self.written } else { &self.learnt.nodes });
+    }
+
+    /// Records the addresses that a client has learnt since, if they have changed. Returns whether they had. The
+    /// profile itself is never written, and nothing is if its file is read-only.
+    pub fn follow<P: Platform>(&mut self, client: &Client<P>) -> io::Result<bool> {
+        self.record(client.node_addresses(), client.node_in_use())
+    }
+
+    fn record(&mut self, nodes: Vec<String>, in_use: Option<String>) -> io::Result<bool> {
+        if nodes.is_empty() {
+            return Ok(false);
+        }
+        let is_written = |node: &String| self.written.contains(node);
+        // Behind a tunnel the cluster's own addresses lead nowhere: a written one has answered.
+        let all_replaced = !nodes.iter().any(is_written) && in_use.is_some_and(|node| !is_written(&node));
+        let is_known = nodes.len() == self.written.len() && nodes.iter().all(is_written);
+        let now = match is_known {
+            true => Learnt::default(),
+            false => Learnt { format: FORMAT.into(), written: self.written.clone(), nodes, all_replaced },
+        };
+        if now == self.learnt || fs::metadata(&self.profile)?.permissions().readonly() {
+            return Ok(false);
+        }
+        let path = learnt_path(&self.profile);
+        if is_known {
+            fs::remove_file(&path)?;
+        } else {
+            let fresh = path.with_extension(format!("nodes.{}.tmp", std::process::id()));
+            let mut text = serde_json::to_string_pretty(&now)?;
+            text.push('\n');
+            fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path))?;
+        }
+        self.learnt = now;
+        Ok(true)
+    }
+}
+
+/// The file with the addresses that were learnt for a profile.
+pub fn learnt_path(profile: &Path) -> PathBuf {
+    profile.with_extension("nodes")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn nodes(ids: &[u8]) -> Vec<String> {
+        ids.iter().map(|id| format!("10.0.0.{id}:7400")).collect()
+    }
+
+    #[test]
+    fn a_profile_whose_nodes_were_all_replaced_still_connects() {
+        let dir = tempfile::tempdir().unwrap();
+        let profile = dir.path().join("ops.eu.json");
+        fs::write(&profile, "as its user wrote it").unwrap();
+        let mut written = nodes(&[1, 2, 3]);
+        written.reverse();
+        let read = || ProfileNodes::of(&profile, &written);
+        let in_use = |id: u8| nodes(&[id]).pop();
+        assert!(!read().record(nodes(&[1, 2, 3]), in_use(1)).unwrap(), "nothing is new");
+        assert_eq!(read().config().nodes, written);
+
+        assert!(read().record(nodes(&[2, 3, 4]), in_use(2)).unwrap());
+        assert!(!read().record(nodes(&[2, 3, 4]), in_use(2)).unwrap(), "it is known now");
+        assert_eq!(read().learnt().collect::<Vec<_>>(), [&nodes(&[4])[0]]);
+        assert_eq!(read().config().nodes, written, "what was written comes first");
+
+        assert!(read().record(nodes(&[4, 5, 6]), in_use(5)).unwrap());
+        assert_eq!(read().config().nodes, nodes(&[4, 5, 6]));
+        assert!(read().record(nodes(&[4, 5, 6]), in_use(1)).unwrap(), "a tunnel leads there");
+        assert_eq!(read().config().nodes, written);
+
+        assert_eq!(fs::read_to_string(&profile).unwrap(), "as its user wrote it");
+        assert_eq!(ProfileNodes::of(&profile, &nodes(&[9])).learnt().count(), 0, "another cluster");
+        assert!(read().record(nodes(&[1, 2, 3]), in_use(1)).unwrap());
+        assert!(!learnt_path(&profile).exists(), "nothing is left to know");
+    }
+
+    #[test]
+    fn beside_a_read_only_profile_nothing_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let profile = dir.path().join("ops.json");
+        fs::write(&profile, "").unwrap();
+        fs::set_permissions(&profile, fs::Permissions::from_mode(0o444)).unwrap();
+        assert!(!ProfileNodes::of(&profile, &nodes(&[1])).record(nodes(&[2]), None).unwrap());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        fs::set_permissions(&profile, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::write(learnt_path(&profile), "{damaged").unwrap();
+        assert!(ProfileNodes::of(&profile, &nodes(&[1])).record(nodes(&[2]), None).unwrap());
+    }
+}

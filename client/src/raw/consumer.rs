@@ -1,0 +1,369 @@
+//! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
+//! one of them, and again, to any, until it is acknowledged.
+
+mod fetch;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1;
+use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
+use unibus_proto::v1::{Settlement, settlement::Outcome};
+
+use crate::raw::subscribe::{Received, Start, messages};
+use crate::transport::core::{Core, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::{Platform, random};
+use crate::{Client, Error, ErrorCode, RoomKey, TokioPlatform};
+
+unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest, v1::PutConsumerResponse);
+unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
+unary!(read list_dead, ConsumerServiceClient, list_dead, v1::ListDeadRequest, v1::ListDeadResponse);
+unary!(remove_consumer, ConsumerServiceClient, remove_consumer, v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
+unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
+
+/// A message that a consumer has delivered.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fetched {
+    /// The message.
+    pub message: Received,
+    /// Number of deliveries, this one included.
+    pub deliveries: u32,
+}
+
+/// The feature level from which on a node supports partial changes of a consumer, and moving it.
+const PARTIAL_LEVEL: u32 = 5;
+/// The feature level from which on a node supports consumers with a key.
+const KEY_LEVEL: u32 = 6;
+
+/// A consumer of the caller's user. Clones, and other processes, share it.
+pub struct Consumer<P: Platform = TokioPlatform> {
+    core: Arc<Core<P>>,
+    room: RoomKey,
+    name: ConsumerName,
+    /// The ack wait that the last answer stated.
+    ack_wait_ms: Arc<AtomicU64>,
+}
+
+impl<P: Platform> Clone for Consumer<P> {
+    fn clone(&self) -> Self {
+        Self {
+            core: self.core.clone(),
+            room: self.room.clone(),
+            name: self.name.clone(),
+            ack_wait_ms: self.ack_wait_ms.clone(),
+        }
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// Creates a consumer, or replaces all settings of an existing one. Returns its state, and whether it is new.
+    /// [`change_consumer`](Self::change_consumer) keeps the settings that are not given.
+    pub async fn put_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        settings: v1::ConsumerSettings,
+        start: Start,
+    ) -> Result<(v1::Consumer, bool), Error> {
+        let (room, name) = (Some(room.into().wire()), name.to_string());
+        let (settings, start) = (Some(settings), Some(start.wire()));
+        let request = v1::PutConsumerRequest { room, name, settings, start, ..v1::PutConsumerRequest::default() };
+        let answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.ok_or_else(no_consumer)?, answer.created))
+    }
+
+    /// Creates a consumer that begins at `start`, or at the latest message. Of an existing one it changes the
+    /// settings that are not 0 and, if `moves` is set, the position. Messages before the new position that were
+    /// delivered and not acknowledged are kept.
+    ///
+    /// `VERSION_SKEW`: a node is too old to change a consumer in part; nothing was changed.
+    pub async fn change_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        named: v1::ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        self.change_ordered_consumer(room, name, "", named, start, moves).await
+    }
+
+    /// Does the same for a consumer that keeps messages in order: those with the same value of the header `key` are
+    /// delivered one after another, each when the one before is acknowledged or dead. Messages without it are in no
+    /// order. Headers are clear, also in encrypted rooms. The key of an existing consumer never changes.
+    ///
+    /// `VERSION_SKEW`: a node is too old to keep an order; nothing was changed.
+    pub async fn change_ordered_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        key: &str,
+        named: v1::ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        let room = room.into();
+        if !key.is_empty() {
+            self.check_level(&format!("consumer {name}"), KEY_LEVEL, "keep messages in order by a key").await?;
+        } else if self.consumers(room.clone()).await?.into_iter().any(|known| known.name == name.as_str()) {
+            self.check_partial_level(name).await?;
+        }
+        let request = v1::PutConsumerRequest {
+            room: Some(room.wire()),
+            name: name.to_string(),
+            settings: Some(named),
+            start: Some(start.unwrap_or(Start::Latest).wire()),
+            keeps_unset: true,
+            moves,
+            key_header: key.into(),
+            ..v1::PutConsumerRequest::default()
+        };
+        let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+    }
+
+    /// Moves a consumer as if it had just been created there: messages from `to` on are delivered again, and earlier
+    /// ones no longer have to be acknowledged. Dead ones stay. Returns the earlier position as well.
+    pub async fn reset_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        to: Start,
+    ) -> Result<(v1::Consumer, u64), Error> {
+        let start = Some(to.wire());
+        let change = v1::PutConsumerRequest { start, moves: true, clears: true, ..v1::PutConsumerRequest::default() };
+        let (consumer, answer) = self.change_existing(room.into(), name, change).await?;
+        Ok((consumer, answer.moved_from.unwrap_or_default()))
+    }
+
+    /// Stops the deliveries of a consumer, or lets them go on. Workers keep what they have, and wait for more.
+    pub async fn pause_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        paused: bool,
+    ) -> Result<v1::Consumer, Error> {
+        let change = v1::PutConsumerRequest { paused: Some(paused), ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
+    }
+
+    async fn change_existing(
+        &self,
+        room: RoomKey,
+        name: &ConsumerName,
+        change: v1::PutConsumerRequest,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        self.check_partial_level(name).await?;
+        let (room, name) = (Some(room.wire()), name.to_string());
+        let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
+        let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+    }
+
+    /// The dead messages of a consumer, with the reasons for which they failed.
+    pub async fn dead_messages(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+    ) -> Result<Vec<v1::DeadMessage>, Error> {
+        let request = v1::ListDeadRequest { room: Some(room.into().wire()), name: name.to_string() };
+        Ok(self.core.list_dead(&self.core.target(Target::Any), request).await?.messages)
+    }
+
+    /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
+    /// settings.
+    async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
+        self.check_level(
+            &format!("consumer {name}"),
+            PARTIAL_LEVEL,
+            "change individual settings of a consumer or move it",
+        )
+        .await
+    }
+
+    /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
+    pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
+        let nodes = self.status(None).await?.nodes;
+        let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
+        old.map_or(Ok(()), |node| {
+            let message = format!(
+                "{step}: node {} has version {}, which cannot {what}; nothing was changed; upgrade the node first",
+                node.name, node.version
+            );
+            Err(Error::new(ErrorCode::VersionSkew, message))
+        })
+    }
+
+    /// The caller's consumers of a room, by name.
+    pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
+        Ok(self.list_consumers(Some(room.into()), false).await?.consumers)
+    }
+
+    /// The consumers of a room by user and name, or of all rooms the 100 with the most to do. `of_all_users` adds
+    /// those of other users that the caller may see: admins of the cluster in every room that they may read, others in
+    /// the rooms that they administer.
+    ///
+    /// `INVALID` without a room: the node is too old. An older node also leaves out the consumers of others.
+    pub async fn list_consumers(
+        &self,
+        room: Option<RoomKey>,
+        of_all_users: bool,
+    ) -> Result<v1::ListConsumersResponse, Error> {
+        let request = v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users };
+        self.core.list_consumers(&self.core.target(Target::Any), request).await
+    }
+
+    /// The number of consumers that the caller has in a room, and the number that other users have.
+    pub(crate) async fn all_consumers(&self, room: impl Into<RoomKey>) -> Result<(usize, usize), Error> {
+        let answer = self.list_consumers(Some(room.into()), false).await?;
+        Ok((answer.consumers.len(), answer.others as usize))
+    }
+
+    /// Removes a consumer; one that does not exist is no error.
+    pub async fn remove_consumer(&self, room: impl Into<RoomKey>, name: &ConsumerName) -> Result<(), Error> {
+        let request = v1::RemoveConsumerRequest { room: Some(room.into().wire()), name: name.to_string() };
+        self.core.remove_consumer(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// A consumer that was created before, to read with. Nothing is sent yet.
+    pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
+        let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
+        Consumer { core: self.core.clone(), room: room.into(), name, ack_wait_ms }
+    }
+}
+
+impl<P: Platform> Consumer<P> {
+    /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
+    ///
+    /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
+    /// that is lost never makes a message a dead letter.
+    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        let platform = &self.core.platform;
+        let ends = platform.now() + wait;
+        let fetch_id = u64::from_le_bytes(random(platform));
+        loop {
+            let left = ends.saturating_sub(platform.now());
+            // An older node is silent while it waits.
+            let wait = left.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
+            let (room, name) = (Some(self.room.wire()), self.name.to_string());
+            let request =
+                v1::FetchRequest { room, name, count_max, wait_ms: wait.as_millis() as u64, fetch_id, bytes_max: 0 };
+            let answer = self.fetch_once(request).await?;
+            let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
+            // Work must not be done for a message of another room, which more users may write to.
+            if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
+                let message = format!(
+                    "consumer {}: the node delivered a message of the wrong room {}, which this consumer \
+                             does not read, so the client rejected the fetched messages; use another node, and tell \
+                             the cluster's admins",
+                    self.name, other.subject
+                );
+                return Err(Error::new(ErrorCode::Corrupt, message));
+            }
+            if answer.confirm {
+                // A confirmation without an answer may have counted, so the caller gets the messages in any case.
+                let arrived: Vec<_> = found.iter().map(|message| message.sequence).collect();
+                drop(self.in_progress(arrived).await);
+            }
+            if !found.is_empty() || left == wait {
+                let fetched = found.into_iter().zip(answer.deliveries);
+                return Ok(fetched.map(|(message, deliveries)| Fetched { message, deliveries }).collect());
+            }
+        }
+    }
+
+    /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
+    pub async fn ack(&self, done: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(done, Outcome::Ack, Duration::ZERO).await
+    }
+
+    /// Reports failed messages, to be delivered again after `delay`, or after the consumer's own pause if that is
+    /// zero.
+    pub async fn nak(&self, failed: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
+        self.settle(failed, Outcome::Nak, delay).await
+    }
+
+    /// Marks messages as dead: they are not delivered again.
+    pub async fn term(&self, failed: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(failed, Outcome::Term, Duration::ZERO).await
+    }
+
+    /// Reports why a message failed, to be delivered again after the consumer's own pause or, if `is_last`, to be dead.
+    /// The nodes keep the reason of a dead message.
+    pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
+        let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
+        let settlements = runs([failed], outcome, 0);
+        let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
+        self.report(settlements, reasons).await
+    }
+
+    /// Extends the time for messages that take longer: they stay with the caller for the consumer's full time again.
+    pub async fn in_progress(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(held, Outcome::InProgress, Duration::ZERO).await
+    }
+
+    /// Returns messages that nobody has worked on: others may get them at once, and this delivery does not count.
+    pub async fn release(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(held, Outcome::Release, Duration::ZERO).await
+    }
+
+    /// Returns messages that nobody can work on yet: they are delivered again after `delay`, and this delivery does
+    /// not count. It does count while a node has a feature level below 5.
+    pub async fn defer(&self, held: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
+        self.settle(held, Outcome::Release, delay).await
+    }
+
+    async fn settle(
+        &self,
+        sequences: impl IntoIterator<Item = Sequence>,
+        outcome: Outcome,
+        delay: Duration,
+    ) -> Result<(), Error> {
+        let settlements = runs(sequences, outcome, delay.as_millis() as u64);
+        for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
+            self.report(some.to_vec(), Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    async fn report(&self, settlements: Vec<Settlement>, reasons: Vec<v1::FailureReason>) -> Result<(), Error> {
+        let (room, name) = (Some(self.room.wire()), self.name.to_string());
+        let request = v1::AckRequest { room, name, settlements, reasons, ..v1::AckRequest::default() };
+        self.core.ack(&self.core.target(Target::Any), request).await.map(drop)
+    }
+}
+
+fn no_consumer() -> Error {
+    Error::new(ErrorCode::VersionSkew, "put consumer: the node's response contains no consumer")
+}
+
+/// Combines consecutive sequences into one settlement each.
+fn runs(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_ms: u64) -> Vec<Settlement> {
+    let mut runs: Vec<Settlement> = Vec::new();
+    for Sequence(sequence) in sequences {
+        match runs.last_mut() {
+            Some(run) if run.first_sequence + u64::from(run.count) == sequence => run.count += 1,
+            _ => {
+                let outcome = outcome.into();
+                runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false });
+            }
+        }
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_follows_each_other_is_one_settlement() {
+        let runs = runs([3, 4, 5, 9, 1].map(Sequence), Outcome::Ack, 0);
+        let short: Vec<_> = runs.iter().map(|run| (run.first_sequence, run.count)).collect();
+        assert_eq!(short, [(3, 3), (9, 1), (1, 1)]);
+    }
+}

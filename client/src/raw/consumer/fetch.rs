@@ -1,0 +1,112 @@
+//! The calls of a fetch. Its retries share an id, by which the nodes repeat a lost answer, and keep the messages of a
+//! slow answer from expiring.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tonic::{Response, Status};
+use unibus_proto::limits::DECODE_BYTES_MAX;
+use unibus_proto::v1;
+use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
+
+use super::Consumer;
+use crate::transport::core::{CallFuture, Rpc};
+use crate::transport::link::{LONG_ROUND_TRIP, Link};
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// Download time that an answer is sized for: long against a round trip, short against the default ack wait.
+const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
+/// Size of an answer on a long path of unknown rate: that time at 1 Mbit/s.
+const FIRST_BYTES: u32 = 256 << 10;
+/// The shortest ack wait of a consumer, assumed until an answer states the real one.
+pub(super) const ACK_WAIT_MS_MIN: u64 = 1_000;
+/// Renewals per ack wait: one may be late without harm.
+const RENEWALS_PER_ACK_WAIT: u64 = 3;
+
+impl<P: Platform> Consumer<P> {
+    /// Interval at which held messages are renewed, by the ack wait that the last answer stated.
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT)
+    }
+
+    /// Fetches until a node answers. A slow answer asks to be confirmed too, which restarts its ack wait.
+    pub(super) async fn fetch_once(&self, request: v1::FetchRequest) -> Result<v1::FetchResponse, Error> {
+        let renewal = v1::AckRequest {
+            room: request.room.clone(),
+            name: request.name.clone(),
+            fetch_id: request.fetch_id,
+            ..v1::AckRequest::default()
+        };
+        let interval = self.renewal_interval();
+        let was_slow = Arc::new(AtomicBool::new(false));
+        let wait_ends =
+            (request.wait_ms > 0).then(|| self.core.platform.now() + Duration::from_millis(request.wait_ms));
+        let attempt = |rpc: Rpc| -> CallFuture<_> {
+            let request = rpc.request(v1::FetchRequest { bytes_max: bytes_max(rpc.watch.link()), ..request.clone() });
+            let mut client =
+                ConsumerServiceClient::new(rpc.channel.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
+            let renewals = renew(self.core.platform.clone(), rpc, renewal.clone(), interval, was_slow.clone());
+            let platform = self.core.platform.clone();
+            // During an outage every node sends a waiting fetch away. The wait then ends without messages.
+            let or_empty = move |status: Status| {
+                let is_over = wait_ends.is_some_and(|ends| platform.now() >= ends);
+                let is_sent_away = Error::from_status(&status).code == ErrorCode::Draining;
+                if is_over && is_sent_away { Ok(Response::new(v1::FetchResponse::default())) } else { Err(status) }
+            };
+            Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    answer = client.fetch(request) => answer.or_else(or_empty),
+                    never = renewals => match never {},
+                }
+            })
+        };
+        let mut answer = self.core.wait(&self.core.target(Target::Any), attempt).await?;
+
+        if answer.ack_wait_ms > 0 {
+            self.ack_wait_ms.store(answer.ack_wait_ms.max(ACK_WAIT_MS_MIN), Ordering::Relaxed);
+        }
+        answer.confirm |= was_slow.load(Ordering::Relaxed);
+        Ok(answer)
+    }
+}
+
+/// The size of the answer to ask for; 0 leaves it to the node.
+fn bytes_max(link: &Link) -> u32 {
+    match link.download_rate() {
+        Some(rate) => FIRST_BYTES.max((rate * DOWNLOAD_TIME.as_secs_f64()) as u32),
+        None if link.round_trip() >= LONG_ROUND_TRIP => FIRST_BYTES,
+        None => 0,
+    }
+}
+
+/// Sends `renewal` at each interval while the answer of `fetch` is downloading.
+async fn renew<P: Platform>(
+    platform: P,
+    fetch: Rpc,
+    renewal: v1::AckRequest,
+    interval: Duration,
+    was_slow: Arc<AtomicBool>,
+) -> std::convert::Infallible {
+    // Their answers queue behind the download, so no renewal waits for the one before.
+    let mut unanswered = FuturesUnordered::<CallFuture<v1::AckResponse>>::new();
+    let mut due = platform.sleep(interval);
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = unanswered.next() => continue,
+            () = &mut due => due = platform.sleep(interval),
+        }
+        if fetch.watch.is_downloading() && fetch.watch.link().reports_progress() {
+            was_slow.store(true, Ordering::Relaxed);
+            let request = fetch.request(renewal.clone());
+            let mut client = ConsumerServiceClient::new(fetch.watch.link().watch().channel());
+            unanswered.push(Box::pin(async move { client.ack(request).await }));
+        }
+    }
+}

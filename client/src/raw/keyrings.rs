@@ -1,0 +1,42 @@
+//! Keyrings: the calls that the `e2e` module makes.
+
+use unibus_proto::v1;
+use unibus_proto::v1::keyring_service_client::KeyringServiceClient;
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error};
+
+unary!(read audience_get, KeyringServiceClient, get_audience, v1::GetAudienceRequest, v1::GetAudienceResponse);
+unary!(keyring_put, KeyringServiceClient, put_keyring, v1::PutKeyringRequest, v1::PutKeyringResponse);
+unary!(read keyring_get, KeyringServiceClient, get_keyring, v1::GetKeyringRequest, v1::GetKeyringResponse);
+unary!(read keyrings_list, KeyringServiceClient, list_keyrings, v1::ListKeyringsRequest, v1::ListKeyringsResponse);
+unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddWrapsResponse);
+
+impl<P: Platform> Client<P> {
+    /// A room's roster, and a page of its members with their devices. Nothing is verified.
+    pub async fn audience(&self, request: v1::GetAudienceRequest) -> Result<v1::GetAudienceResponse, Error> {
+        self.core.audience_get(&self.core.target(Target::Any), request).await
+    }
+
+    /// Stores a keyring of this device with its wraps.
+    pub async fn put_keyring(&self, request: v1::PutKeyringRequest) -> Result<(), Error> {
+        self.core.keyring_put(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// A keyring with this device's wraps, and the ticket of a session. Nothing is verified.
+    pub async fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse, Error> {
+        self.core.keyring_get(&self.core.target(Target::Any), request).await
+    }
+
+    /// A page of a room's keyrings with this device's wraps. Nothing is verified.
+    pub async fn keyrings(&self, request: v1::ListKeyringsRequest) -> Result<Vec<v1::StoredKeyring>, Error> {
+        Ok(self.core.keyrings_list(&self.core.target(Target::Any), request).await?.keyrings)
+    }
+
+    /// Stores wraps that give keyrings to more devices.
+    pub async fn add_wraps(&self, request: v1::AddWrapsRequest) -> Result<(), Error> {
+        self.core.wraps_add(&self.core.target(Target::Any), request).await.map(drop)
+    }
+}

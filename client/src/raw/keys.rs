@@ -1,0 +1,93 @@
+//! One-time keys, mailboxes and backups: the calls that the `e2e` module makes.
+
+use unibus_proto::v1;
+use unibus_proto::v1::key_service_client::KeyServiceClient;
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, RoomKey};
+
+unary!(keys_publish, KeyServiceClient, publish_keys, v1::PublishKeysRequest, v1::PublishKeysResponse);
+unary!(keys_claim, KeyServiceClient, claim_keys, v1::ClaimKeysRequest, v1::ClaimKeysResponse);
+unary!(read sealed_last, KeyServiceClient, last_sealed, v1::LastSealedRequest, v1::LastSealedResponse);
+unary!(mail_send, KeyServiceClient, send_mail, v1::SendMailRequest, v1::SendMailResponse);
+unary!(mailbox_read, KeyServiceClient, read_mailbox, v1::ReadMailboxRequest, v1::ReadMailboxResponse);
+unary!(mail_take, KeyServiceClient, take_mail, v1::TakeMailRequest, v1::TakeMailResponse);
+unary!(backup_begin, KeyServiceClient, begin_backup, v1::BeginBackupRequest, v1::BeginBackupResponse);
+unary!(backup_put, KeyServiceClient, put_backup, v1::PutBackupRequest, v1::PutBackupResponse);
+unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v1::ReadBackupResponse);
+
+impl<P: Platform> Client<P> {
+    /// Fills this device's pool of one-time keys.
+    pub async fn publish_keys(&self, request: v1::PublishKeysRequest) -> Result<v1::PublishKeysResponse, Error> {
+        self.core.keys_publish(&self.core.target(Target::Any), request).await
+    }
+
+    /// Claims a one-time key of each device. Their users must share the room with the caller.
+    pub async fn claim_keys(
+        &self,
+        room: impl Into<RoomKey>,
+        devices: Vec<v1::DeviceName>,
+    ) -> Result<Vec<v1::ClaimedKey>, Error> {
+        let room = Some(room.into().wire());
+        let request = v1::ClaimKeysRequest { request_id: self.request_id(), devices, room };
+        Ok(self.claim(request).await?.keys)
+    }
+
+    /// Like [`claim_keys`](Self::claim_keys), with a request id of the caller's own: a repeated request gets the same
+    /// answer, also from another node.
+    pub async fn claim(&self, request: v1::ClaimKeysRequest) -> Result<v1::ClaimKeysResponse, Error> {
+        self.core.keys_claim(&self.core.target(Target::Any), request).await
+    }
+
+    /// The newest message that this device has sealed for a room, as nodes have seen it.
+    pub async fn last_sealed(&self, room: impl Into<RoomKey>) -> Result<v1::LastSealedResponse, Error> {
+        let request = v1::LastSealedRequest { room: Some(room.into().wire()) };
+        self.core.sealed_last(&self.core.target(Target::Any), request).await
+    }
+
+    /// Puts letters into the mailboxes of users who share the room with the caller; returns those that were not
+    /// accepted.
+    pub async fn send_mail(
+        &self,
+        room: impl Into<RoomKey>,
+        mail: Vec<v1::OutgoingMail>,
+    ) -> Result<Vec<v1::Undelivered>, Error> {
+        let request = v1::SendMailRequest { request_id: self.request_id(), mail, room: Some(room.into().wire()) };
+        Ok(self.core.mail_send(&self.core.target(Target::Any), request).await?.undelivered)
+    }
+
+    /// This device's letters after a sequence; if there are none, waits for some for up to `wait_ms`.
+    pub async fn read_mailbox(&self, after: u64, wait_ms: u32) -> Result<v1::ReadMailboxResponse, Error> {
+        let request = v1::ReadMailboxRequest { after, wait_ms };
+        self.core.mailbox_read(&self.core.target(Target::Any), request).await
+    }
+
+    /// Deletes this device's letters up to a sequence.
+    pub async fn take_mail(&self, up_to: u64) -> Result<(), Error> {
+        self.core.mail_take(&self.core.target(Target::Any), v1::TakeMailRequest { up_to }).await.map(drop)
+    }
+
+    /// Begins a backup of the user's room keys, in place of the earlier one.
+    pub async fn begin_backup(&self, backup: v1::Signed) -> Result<(), Error> {
+        let request = v1::BeginBackupRequest { backup: Some(backup) };
+        self.core.backup_begin(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// Adds keys to the backup with this version.
+    pub async fn put_backup(&self, version: u64, keys: Vec<v1::BackedUpKey>) -> Result<(), Error> {
+        self.core.backup_put(&self.core.target(Target::Any), v1::PutBackupRequest { version, keys }).await.map(drop)
+    }
+
+    /// The user's backup, and a page of its keys after a session. Nothing is verified.
+    pub async fn read_backup(&self, after: &[u8]) -> Result<v1::ReadBackupResponse, Error> {
+        self.backup_page(after, false).await
+    }
+
+    /// Like [`read_backup`](Self::read_backup), with or without keyrings.
+    pub(crate) async fn backup_page(&self, after: &[u8], with_keyrings: bool) -> Result<v1::ReadBackupResponse, Error> {
+        let request = v1::ReadBackupRequest { after: after.to_vec().into(), with_keyrings };
+        self.core.backup_read(&self.core.target(Target::Any), request).await
+    }
+}

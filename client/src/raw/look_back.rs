@@ -1,0 +1,95 @@
+//! Searches a room's messages from the newest one back. Bodies are not opened.
+
+use std::time::Duration;
+
+use unibus_proto::id::ProducerId;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{Delivery, delivery};
+
+use crate::raw::rooms::RoomKey;
+use crate::transport::platform::Platform;
+use crate::{Client, Error};
+
+/// Entries that are read together.
+const TOGETHER: u64 = 256;
+/// Pause before a node that lags is asked again.
+const BEHIND: Duration = Duration::from_millis(20);
+
+/// The properties of a message that nodes can see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seen {
+    /// Its place on the room's timeline.
+    pub sequence: Sequence,
+    /// Log time, milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The producer that published it.
+    pub producer: ProducerId,
+    /// Its number among the producer's messages.
+    pub number: u64,
+}
+
+impl Seen {
+    /// The properties of a message or of a part of a blob, and whether it is a part.
+    fn of(delivery: &Delivery) -> Option<(Self, bool)> {
+        let (message, is_part) = match delivery.entry.as_ref()? {
+            delivery::Entry::Message(message) => (message, false),
+            // Without content, it is a message whose time to live is over.
+            delivery::Entry::Part(part) => (part, !part.body.is_empty()),
+            delivery::Entry::Roster(_) => return None,
+        };
+        let producer = ProducerId::from_bytes(&message.producer_id).ok()?;
+        let sequence = Sequence(delivery.sequence);
+        Some((Self { sequence, time_ms: delivery.time_ms, producer, number: message.number }, is_part))
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.
+    pub async fn look_back(
+        &self,
+        room: impl Into<RoomKey>,
+        mut is_wanted: impl FnMut(&Seen) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        self.look_back_with_parts(room, |seen, is_part| !is_part && is_wanted(seen)).await
+    }
+
+    /// Like [`look_back`](Self::look_back), also through the parts of blobs, for which the second argument is true.
+    pub(crate) async fn look_back_with_parts(
+        &self,
+        room: impl Into<RoomKey>,
+        mut is_wanted: impl FnMut(&Seen, bool) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        let key = room.into();
+        let room = self.room(key.clone()).await?;
+        let mut to = room.head + 1;
+        while to > room.floor {
+            let from = to.saturating_sub(TOGETHER).max(room.floor);
+            for (seen, is_part) in self.seen(&key, from, to).await?.into_iter().rev() {
+                if is_wanted(&seen, is_part) {
+                    return Ok(Some(seen));
+                }
+            }
+            to = from;
+        }
+        Ok(None)
+    }
+
+    /// The messages and parts from one sequence up to, but not including, another.
+    async fn seen(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, bool)>, Error> {
+        let platform = &self.core.platform;
+        let (mut found, mut next, begun) = (Vec::new(), from, platform.now());
+        while next < to {
+            let range = self.fetch(room.clone(), next, (to - next) as u32).await?;
+            match range.deliveries.last() {
+                Some(last) => next = last.sequence + 1,
+                // A node that lags behind the one that stated the head has none of these entries yet.
+                None if range.head < next && platform.now() - begun < self.core.config.patience => {
+                    platform.sleep(BEHIND).await;
+                }
+                None => break,
+            }
+            found.extend(range.deliveries.iter().filter_map(Seen::of));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,13 @@
+//! The `Client` and its calls about rooms, messages and consumers. They pass bodies on as nodes store them, so nothing
+//! here encrypts or decrypts a message.
+
+pub(crate) mod blob;
+pub(crate) mod client;
+pub(crate) mod consumer;
+pub(crate) mod keyrings;
+pub(crate) mod keys;
+pub(crate) mod look_back;
+pub(crate) mod publish;
+pub(crate) mod rooms;
+pub(crate) mod rooms_consumer;
+pub(crate) mod subscribe;

@@ -1,0 +1,464 @@
+//! Rooms and their members. This client's device signs every change as an event; nodes order events, but cannot
+//! create them.
+
+use bytes::Bytes;
+use unibus_machine::KEYRINGS_LEVEL;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::limits::PAGE_MAX;
+use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::message_service_client::MessageServiceClient;
+use unibus_proto::v1::room_service_client::RoomServiceClient;
+use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, Signed, room_ref};
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::{Platform, random};
+use crate::{Client, Error, ErrorCode, Received};
+
+/// Attempts to sign a change while others change the roster between reading its head and signing; more in a row are a
+/// fault.
+const RESIGNS_MAX: u32 = 16;
+
+/// Names a room by id or by subject.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RoomKey {
+    /// By its id, which never changes.
+    Id(RoomId),
+    /// By its subject, which the cluster resolves.
+    Subject(Subject),
+}
+
+impl From<RoomId> for RoomKey {
+    fn from(id: RoomId) -> Self {
+        Self::Id(id)
+    }
+}
+
+impl From<Subject> for RoomKey {
+    fn from(subject: Subject) -> Self {
+        Self::Subject(subject)
+    }
+}
+
+impl From<&Subject> for RoomKey {
+    fn from(subject: &Subject) -> Self {
+        Self::Subject(subject.clone())
+    }
+}
+
+impl RoomKey {
+    pub(crate) fn wire(&self) -> v1::RoomRef {
+        let room = match self {
+            Self::Id(id) => room_ref::Room::RoomId(id.to_bytes()),
+            Self::Subject(subject) => room_ref::Room::Subject(subject.as_str().into()),
+        };
+        v1::RoomRef { room: Some(room) }
+    }
+
+    /// Returns whether a message belongs to this room, by what the delivering node says.
+    pub(crate) fn is_of(&self, message: &Received) -> bool {
+        match self {
+            Self::Id(id) => *id == message.room_id,
+            Self::Subject(subject) => subject.as_str() == &*message.subject,
+        }
+    }
+}
+
+/// The first entry that a purge leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PurgeBefore {
+    /// By sequence; one above the head deletes everything.
+    Sequence(Sequence),
+    /// The first one stored at or after this time, by the cluster's clock, in milliseconds since the Unix epoch.
+    TimeMs(u64),
+}
+
+/// The settings of a room: its policy, and the choices that stand beside the policy.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct RoomSettings {
+    /// The treatment of messages.
+    pub policy: RoomPolicy,
+    /// Whether the room is [for work](Client::create_work_room). `None`: a new room is not, and an existing one stays as
+    /// it is.
+    pub until_acked: Option<bool>,
+    /// Whether the nodes keep the keys of an encrypted room, wrapped for its members, so that a member's identity
+    /// suffices to read it. Otherwise keys travel only in letters, which gives forward secrecy but needs a lasting key
+    /// store. `None`: a new room uses keyrings once every node supports them, and an existing one stays as it is.
+    pub keyrings: Option<bool>,
+}
+
+impl RoomSettings {
+    /// The default settings with this policy.
+    pub fn new(policy: RoomPolicy) -> Self {
+        Self { policy, until_acked: None, keyrings: None }
+    }
+
+    /// Sets [`until_acked`](Self#structfield.until_acked).
+    pub fn until_acked(self, until_acked: bool) -> Self {
+        Self { until_acked: Some(until_acked), ..self }
+    }
+
+    /// Sets [`keyrings`](Self#structfield.keyrings).
+    pub fn keyrings(self, keyrings: bool) -> Self {
+        Self { keyrings: Some(keyrings), ..self }
+    }
+}
+
+/// The result of creating a room.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CreatedRoom {
+    /// The room.
+    pub room: v1::Room,
+    /// False if an earlier attempt had created it.
+    pub created: bool,
+}
+
+unary!(create, RoomServiceClient, create_room, v1::CreateRoomRequest, v1::CreateRoomResponse);
+unary!(read get_room, RoomServiceClient, get_room, v1::GetRoomRequest, v1::GetRoomResponse);
+unary!(read rooms_page, RoomServiceClient, list_rooms, v1::ListRoomsRequest, v1::ListRoomsResponse);
+unary!(read members_page, RoomServiceClient, list_members, v1::ListMembersRequest, v1::ListMembersResponse);
+unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, v1::ReadRosterResponse);
+unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
+unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
+unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
+
+/// The feature level from which on a node can keep messages until they are acknowledged.
+const UNTIL_ACKED_LEVEL: u32 = 6;
+
+impl<P: Platform> Client<P> {
+    /// Creates a room with the caller as its first admin.
+    pub async fn create_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
+        self.create_room_with(subject, RoomSettings::new(policy)).await
+    }
+
+    /// Creates a room for work: each message is deleted once every consumer has acknowledged it, the oldest first. One that
+    /// is not done, or was set aside, keeps those after it; without consumers the room keeps everything. Such a room takes no
+    /// files.
+    pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
+        self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
+    }
+
+    /// Creates a room with these settings. `keyrings` in the answer says whether the room has got keyrings.
+    pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
+        self.check_settings(&format!("create room {subject}"), &settings).await?;
+        let RoomSettings { policy, until_acked, keyrings } = settings;
+        let event = RosterEvent {
+            room_id: mint(self.core.cluster_ms(), random(&self.core.platform)).to_bytes(),
+            op: RosterOp::Create.into(),
+            subject_user: self.identity().handle.as_str().into(),
+            subject_key_fingerprint: fingerprint(self.identity().user_key.as_bytes()),
+            role: RoomRole::Admin.into(),
+            policy: Some(policy),
+            until_acked,
+            keyrings: keyrings.or(policy.encrypt.then_some(true)),
+            subject: subject.as_str().into(),
+            ..RosterEvent::default()
+        };
+        let (event, actor) = self.sign_event(event).await?;
+        let request = v1::CreateRoomRequest { event: Some(event), actor: Some(actor) };
+        let answer = self.core.create(&self.core.target(Target::Any), request).await?;
+        Ok(CreatedRoom { room: answer.room.unwrap_or_default(), created: answer.created })
+    }
+
+    /// A room that the caller may read.
+    pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
+        let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
+        let answer = self.core.get_room(&self.core.target(Target::Any), request).await?;
+        answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the node's response contains no room"))
+    }
+
+    /// A page of the rooms that the caller may read, by subject, and the token of the next page. An empty token
+    /// requests the first page, and is returned with the last.
+    pub async fn list_rooms_page(
+        &self,
+        filter: Option<&SubjectFilter>,
+        page_size: u32,
+        page_token: &str,
+    ) -> Result<(Vec<v1::Room>, String), Error> {
+        let filter = filter.map(|filter| filter.as_str().to_owned()).unwrap_or_default();
+        let request = v1::ListRoomsRequest { filter, page_size, page_token: page_token.into() };
+        let page = self.core.rooms_page(&self.core.target(Target::Any), request).await?;
+        Ok((page.rooms, page.next_page_token))
+    }
+
+    /// All rooms that the caller may read, by subject.
+    pub async fn list_rooms(&self, filter: Option<&SubjectFilter>) -> Result<Vec<v1::Room>, Error> {
+        let (mut rooms, mut token) = self.list_rooms_page(filter, PAGE_MAX, "").await?;
+        while !token.is_empty() {
+            let (page, next) = self.list_rooms_page(filter, PAGE_MAX, &token).await?;
+            rooms.extend(page);
+            token = next;
+        }
+        Ok(rooms)
+    }
+
+    /// All members of a room, by handle.
+    pub async fn members(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::RoomMember>, Error> {
+        let (room, mut members, mut page_token) = (room.into().wire(), Vec::new(), String::new());
+        loop {
+            let request = v1::ListMembersRequest { room: Some(room.clone()), page_size: PAGE_MAX, page_token };
+            let page = self.core.members_page(&self.core.target(Target::Any), request).await?;
+            members.extend(page.members);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(members);
+            }
+        }
+    }
+
+    /// The signed roster events of a room from a height on, at most 1,000.
+    pub async fn roster(&self, room: impl Into<RoomKey>, from_height: u64) -> Result<Vec<v1::RosterEntry>, Error> {
+        Ok(self.read_roster(room.into(), from_height, 0).await?.entries)
+    }
+
+    /// Like [`roster`](Self::roster), with the epochs from `from_epoch` on that began without an event, at most
+    /// 1,000.
+    pub(crate) async fn read_roster(
+        &self,
+        room: RoomKey,
+        from_height: u64,
+        from_epoch: u64,
+    ) -> Result<v1::ReadRosterResponse, Error> {
+        let request = v1::ReadRosterRequest { room: Some(room.wire()), from_height, page_size: PAGE_MAX, from_epoch };
+        self.core.read_roster(&self.core.target(Target::Any), request).await
+    }
+
+    /// A range of a room's timeline.
+    pub async fn fetch(
+        &self,
+        room: impl Into<RoomKey>,
+        from_sequence: u64,
+        count_max: u32,
+    ) -> Result<v1::FetchRangeResponse, Error> {
+        let request = v1::FetchRangeRequest { room: Some(room.into().wire()), from_sequence, count_max };
+        self.core.fetch_range(&self.core.target(Target::Any), request).await
+    }
+
+    /// Adds a member with the user key that the cluster knows for them.
+    pub async fn add_member(
+        &self,
+        room: impl Into<RoomKey>,
+        user: &Handle,
+        role: RoomRole,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let key = self.device_list(user).await?.user_key;
+        self.add_known_member(room, user, role, sha256(&key)).await
+    }
+
+    /// Adds a member whose key the caller knows, by its SHA-256. Refused if the cluster knows another key.
+    pub async fn add_known_member(
+        &self,
+        room: impl Into<RoomKey>,
+        user: &Handle,
+        role: RoomRole,
+        fingerprint: [u8; 32],
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let subject_key_fingerprint = Bytes::copy_from_slice(&fingerprint);
+        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..about(user) };
+        self.append(room.into(), |_| RosterEvent { op: RosterOp::Add.into(), ..change.clone() }).await
+    }
+
+    /// Removes a member, who can read and publish nothing from then on.
+    pub async fn remove_member(
+        &self,
+        room: impl Into<RoomKey>,
+        user: &Handle,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        self.append(room.into(), |_| RosterEvent { op: RosterOp::Remove.into(), ..about(user) }).await
+    }
+
+    /// Changes a member's role.
+    pub async fn set_member_role(
+        &self,
+        room: impl Into<RoomKey>,
+        user: &Handle,
+        role: RoomRole,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let change = |_: &_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..about(user) };
+        self.append(room.into(), change).await
+    }
+
+    /// Removes a room with all its messages. Readers and writers end with `ROOM_CLOSED`, and the subject is free again.
+    /// This device signs the removal, so that members can tell it from a node's lie.
+    pub async fn remove_room(&self, room: impl Into<RoomKey>) -> Result<(), Error> {
+        let close = |_: &_| RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() };
+        self.append(room.into(), close).await.map(drop)
+    }
+
+    /// Deletes the entries of a room before a place for every reader, and returns the room after that.
+    pub async fn purge_room(&self, room: impl Into<RoomKey>, before: PurgeBefore) -> Result<v1::Room, Error> {
+        let before = match before {
+            PurgeBefore::Sequence(sequence) => v1::purge_room_request::Before::Sequence(sequence.0),
+            PurgeBefore::TimeMs(time_ms) => v1::purge_room_request::Before::TimeMs(time_ms),
+        };
+        let request = v1::PurgeRoomRequest { room: Some(room.into().wire()), before: Some(before) };
+        let answer = self.core.purge(&self.core.target(Target::Any), request).await?;
+        Ok(answer.room.unwrap_or_default())
+    }
+
+    /// Leaves a room.
+    pub async fn leave_room(&self, room: impl Into<RoomKey>) -> Result<v1::AppendRosterResponse, Error> {
+        let change = |_: &_| RosterEvent { op: RosterOp::Leave.into(), ..about(&self.identity().handle) };
+        self.append(room.into(), change).await
+    }
+
+    /// Changes a room's policy with `change`, which is called again if another change came first. A room for work stays one.
+    pub async fn update_room_policy(
+        &self,
+        room: impl Into<RoomKey>,
+        change: impl Fn(RoomPolicy) -> RoomPolicy,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        self.change_settings(room.into(), |settings| RoomSettings::new(change(settings.policy))).await
+    }
+
+    /// Like [`update_room_policy`](Self::update_room_policy), and makes the room one for work if `until_acked` is true, see
+    /// [`create_work_room`](Self::create_work_room); otherwise it is none from then on.
+    pub async fn update_work_room(
+        &self,
+        room: impl Into<RoomKey>,
+        until_acked: bool,
+        change: impl Fn(RoomPolicy) -> RoomPolicy,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        self.update_room_with(room, |settings| RoomSettings::new(change(settings.policy)).until_acked(until_acked))
+            .await
+    }
+
+    /// Changes a room's settings with `change`, which gets the current policy and may be called several times.
+    pub async fn update_room_with(
+        &self,
+        room: impl Into<RoomKey>,
+        change: impl Fn(RoomSettings) -> RoomSettings,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let room = room.into();
+        let before = self.room(room.clone()).await?;
+        let wanted = change(RoomSettings::new(before.policy.unwrap_or_default()));
+        self.check_settings(&format!("change room {}", before.subject), &wanted).await?;
+        self.change_settings(room, change).await
+    }
+
+    async fn change_settings(
+        &self,
+        room: RoomKey,
+        change: impl Fn(RoomSettings) -> RoomSettings,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let change = |room: &v1::Room| {
+            let RoomSettings { policy, until_acked, keyrings } =
+                change(RoomSettings::new(room.policy.unwrap_or_default()));
+            RosterEvent {
+                op: RosterOp::Policy.into(),
+                policy: Some(policy),
+                until_acked,
+                keyrings,
+                ..RosterEvent::default()
+            }
+        };
+        self.append(room, change).await
+    }
+
+    /// Refuses settings that contradict each other, or that an older node would ignore.
+    async fn check_settings(&self, step: &str, settings: &RoomSettings) -> Result<(), Error> {
+        if settings.until_acked == Some(true) {
+            self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await?;
+        }
+        if settings.keyrings == Some(true) {
+            if !settings.policy.encrypt {
+                let message =
+                    format!("{step}: a plaintext room has no keys; encrypt the room, or do not ask for keyrings");
+                return Err(Error::new(ErrorCode::Invalid, message));
+            }
+            self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
+        }
+        Ok(())
+    }
+
+    /// Signs a change of the room on top of its roster's head, and again if another change came first.
+    async fn append(
+        &self,
+        key: RoomKey,
+        change: impl Fn(&v1::Room) -> RosterEvent,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let mut resigns = 0;
+        loop {
+            let room = self.room(key.clone()).await?;
+            let event = RosterEvent {
+                room_id: room.room_id.clone(),
+                height: room.roster_height + 1,
+                previous_hash: room.roster_hash.clone(),
+                ..change(&room)
+            };
+            let height = event.height;
+            let (event, actor) = self.sign_event(event).await?;
+            let hash = event.payload_hash();
+            let request = v1::AppendRosterRequest { event: Some(event), actor: Some(actor) };
+            match self.core.append_roster(&self.core.target(Target::Any), request).await {
+                Err(error) if error.code == ErrorCode::SequenceMismatch && resigns < RESIGNS_MAX => {
+                    // A lost answer may have been a success: then the event at this height is ours.
+                    if let Some(done) = self.find_appended(&room, height, &hash).await? {
+                        return Ok(done);
+                    }
+                    resigns += 1;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn find_appended(
+        &self,
+        room: &v1::Room,
+        height: u64,
+        hash: &[u8; 32],
+    ) -> Result<Option<v1::AppendRosterResponse>, Error> {
+        let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("get room: {error}"));
+        let id = RoomId::from_bytes(&room.room_id).map_err(invalid)?;
+        let entries = self.roster(id, height).await?;
+        let ours = |entry: &&v1::RosterEntry| entry.event.as_ref().is_some_and(|event| event.payload_hash() == *hash);
+        let Some(entry) = entries.iter().find(ours) else { return Ok(None) };
+        Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(id).await?) }))
+    }
+
+    async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
+        let version = self.own_list_version().await?;
+        let (identity, cluster) = (self.identity(), self.cluster_id());
+        let prove = || (identity.device_id(), identity.actor_proof(cluster));
+        let (device, proof) = self.core.proof.get_or_init(prove);
+        let event = RosterEvent {
+            actor_user: identity.handle.as_str().into(),
+            actor_device: device.to_bytes(),
+            actor_list_version: version,
+            created_ms: self.core.cluster_ms(),
+            ..event
+        };
+        Ok((Signed::sign(cluster, &event, &[&identity.device_key]), proof.clone()))
+    }
+}
+
+/// Creates a room id that begins with the time, as a UUIDv7 does (RFC 9562, section 5.7): nodes order rows by room,
+/// and so write those of new rooms side by side.
+fn mint(now_ms: u64, mut random: [u8; 16]) -> RoomId {
+    random[..6].copy_from_slice(&now_ms.to_be_bytes()[2..]);
+    RoomId(random)
+}
+
+fn about(user: &Handle) -> RosterEvent {
+    RosterEvent { subject_user: user.as_str().into(), ..RosterEvent::default() }
+}
+
+fn fingerprint(user_key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&sha256(user_key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rooms_are_ordered_by_when_they_were_made() {
+        let at = 1_797_000_000_000;
+        let ids = [mint(at, [0xff; 16]), mint(at + 1, [0; 16]), mint(at + 1, [1; 16]), mint(at + 256, [0; 16])];
+        assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
+    }
+}

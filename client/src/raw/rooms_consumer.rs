@@ -1,0 +1,225 @@
+//! One consumer over all rooms that a filter selects: a consumer of the same name in each of them. Order and positions
+//! are those of each room.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1;
+
+use crate::transport::platform::Platform;
+use crate::{Client, Consumer, Error, ErrorCode, Fetched, Start, TokioPlatform};
+
+/// Interval at which new rooms are looked for, and longest time for which rooms are waited for at once.
+const LOOK: Duration = Duration::from_secs(2);
+/// A room without messages is passed over for this time while others have some.
+const EMPTY: Duration = Duration::from_millis(200);
+/// Rooms that are waited for at once. Where there are more, they take turns.
+const WAITED_FOR_MAX: usize = 256;
+
+/// Consumers of one name in the rooms that a filter selects. Rooms that are created later get theirs when somebody
+/// fetches.
+pub struct RoomsConsumer<P: Platform = TokioPlatform> {
+    client: Client<P>,
+    filter: SubjectFilter,
+    name: ConsumerName,
+    rooms: Vec<ServedRoom<P>>,
+    /// The room that is looked at first, so that all get their turn.
+    next: usize,
+    looked_at: Option<Duration>,
+    /// The oldest of the consumers, whose settings later rooms get.
+    oldest: Option<v1::Consumer>,
+    /// Rooms whose consumer was removed meanwhile. A new one would deliver everything again.
+    left_out: BTreeSet<RoomId>,
+}
+
+struct ServedRoom<P: Platform> {
+    id: RoomId,
+    consumer: Consumer<P>,
+    /// Time at which it had no message to deliver.
+    empty_at: Option<Duration>,
+}
+
+impl<P: Platform> Client<P> {
+    /// The consumers `name` of the rooms that `filter` selects and the caller may read, to read with. At least one must
+    /// exist: [`change_consumer`](Self::change_consumer) creates them. Nothing is sent yet.
+    ///
+    /// A room without the consumer gets it: it begins with the first message of a room that is newer than the oldest of
+    /// the consumers, and else with the next message.
+    pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
+        let (client, filter) = (self.clone(), filter.clone());
+        RoomsConsumer {
+            client,
+            filter,
+            name,
+            rooms: Vec::new(),
+            next: 0,
+            looked_at: None,
+            oldest: None,
+            left_out: BTreeSet::new(),
+        }
+    }
+}
+
+impl<P: Platform> RoomsConsumer<P> {
+    /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer that
+    /// takes their results. Rooms with messages take turns. Returns `None` once `wait` has passed.
+    ///
+    /// Rooms that were removed, whose consumer was, or that the caller may not read any more, are left out.
+    pub async fn fetch(
+        &mut self,
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
+        let ends = self.now() + wait;
+        loop {
+            self.look_for_rooms().await?;
+            let found = self.take(count_max, wait.is_zero()).await?;
+            let left = ends.saturating_sub(self.now());
+            if found.is_some() || left.is_zero() {
+                return Ok(found);
+            }
+            if let Some(found) = self.wait(left.min(LOOK)).await {
+                return Ok(Some(found));
+            }
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.client.core.platform.now()
+    }
+
+    /// Reads the list of rooms when it is due, and creates the consumers that are missing.
+    async fn look_for_rooms(&mut self) -> Result<(), Error> {
+        let now = self.now();
+        if self.looked_at.is_some_and(|at| now < at + LOOK) {
+            return Ok(());
+        }
+        let rooms = self.client.list_rooms(Some(&self.filter)).await?;
+        let stored = rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist));
+        let stored: Vec<_> = stored.filter_map(|room| Some((RoomId::from_bytes(&room.room_id).ok()?, room))).collect();
+        self.rooms.retain(|known| stored.iter().any(|(id, _)| *id == known.id));
+
+        let mut missing = Vec::new();
+        for (id, room) in stored {
+            if self.rooms.iter().any(|known| known.id == id) {
+                continue;
+            }
+            let consumers = match self.client.consumers(id).await {
+                Err(error) if is_gone(&error) => continue,
+                consumers => consumers?,
+            };
+            match consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()) {
+                None if self.left_out.contains(&id) => {}
+                None => missing.push((id, room.created_ms)),
+                Some(found) => {
+                    let is_older = |oldest: &v1::Consumer| found.created_ms < oldest.created_ms;
+                    if self.oldest.as_ref().is_none_or(is_older) {
+                        self.oldest = Some(found);
+                    }
+                    self.serve(id);
+                }
+            }
+        }
+        let Some(oldest) = self.oldest.clone() else {
+            let message = format!(
+                "consumer {}: you have no consumer with that name in any room that matches {}",
+                self.name, self.filter
+            );
+            return Err(Error::new(ErrorCode::ConsumerNotFound, message));
+        };
+        for (id, created_ms) in missing {
+            let start = if created_ms > oldest.created_ms { Start::Earliest } else { Start::Latest };
+            let (settings, key) = (oldest.settings.unwrap_or_default(), &oldest.key_header);
+            let put = self.client.change_ordered_consumer(id, &self.name, key, settings, Some(start), false);
+            match put.await {
+                Err(error) if is_gone(&error) => {}
+                put => {
+                    put?;
+                    self.serve(id);
+                }
+            }
+        }
+        self.looked_at = Some(now);
+        Ok(())
+    }
+
+    fn serve(&mut self, id: RoomId) {
+        let consumer = self.client.consumer(id, self.name.clone());
+        self.rooms.push(ServedRoom { id, consumer, empty_at: None });
+    }
+
+    /// Takes messages that can be delivered now, from the first room that has some.
+    async fn take(&mut self, count_max: u32, from_all: bool) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
+        let (now, mut failed) = (self.now(), None);
+        let mut left = self.rooms.len();
+        while left > 0 {
+            left -= 1;
+            self.next = if self.next >= self.rooms.len() { 0 } else { self.next };
+            let room = &mut self.rooms[self.next];
+            if !from_all && room.empty_at.is_some_and(|at| now < at + EMPTY) {
+                self.next += 1;
+                continue;
+            }
+            match room.consumer.fetch(count_max, Duration::ZERO).await {
+                Ok(found) if found.is_empty() => room.empty_at = Some(now),
+                Ok(found) => {
+                    room.empty_at = None;
+                    self.next += 1;
+                    return Ok(Some((room.consumer.clone(), found)));
+                }
+                Err(error) if is_gone(&error) => {
+                    let room = self.rooms.remove(self.next);
+                    if error.code == ErrorCode::ConsumerNotFound {
+                        self.left_out.insert(room.id);
+                    }
+                    continue;
+                }
+                // The shards of the other rooms may be available.
+                Err(error) if error.is_transient() => failed = Some(error),
+                Err(error) => return Err(error),
+            }
+            self.next += 1;
+        }
+        failed.map_or(Ok(None), Err)
+    }
+
+    /// Waits in all rooms at once, for the first message of any. Other rooms may deliver one at the same time: those are
+    /// returned for others, also when the future of this call is dropped.
+    async fn wait(&self, wait: Duration) -> Option<(Consumer<P>, Vec<Fetched>)> {
+        if self.rooms.is_empty() {
+            self.client.core.platform.sleep(wait).await;
+        }
+        let (sender, first) = oneshot::channel();
+        let sender = Arc::new(Mutex::new(Some(sender)));
+        let in_turn = self.rooms.iter().cycle().skip(self.next).take(self.rooms.len().min(WAITED_FOR_MAX));
+        for room in in_turn {
+            let (consumer, sender) = (room.consumer.clone(), sender.clone());
+            self.client.core.platform.spawn(Box::pin(async move {
+                // The next look at the room reports errors.
+                let found = consumer.fetch(1, wait).await.unwrap_or_default();
+                if found.is_empty() {
+                    return;
+                }
+                let sequences: Vec<_> = found.iter().map(|fetched| fetched.message.sequence).collect();
+                let sender = sender.lock().take();
+                if sender.is_none_or(|sender| sender.send((consumer.clone(), found)).is_err()) {
+                    // If this is lost, the message is delivered again once its time is up.
+                    consumer.release(sequences).await.ok();
+                }
+            }));
+        }
+        drop(sender);
+        first.await.ok()
+    }
+}
+
+/// Returns whether a room, or its consumer, does not exist any more for the caller.
+pub(crate) fn is_gone(error: &Error) -> bool {
+    use ErrorCode::{ConsumerNotFound, Forbidden, RoomClosed, RoomNotFound};
+    matches!(error.code, RoomNotFound | RoomClosed | Forbidden | ConsumerNotFound)
+}

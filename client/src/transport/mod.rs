@@ -1,0 +1,15 @@
+//! The way to the nodes: connections, sign-in, the choice of a node, and retries. Every call of the SDK goes through
+//! `core.rs`, which gets time, tasks and randomness from a `Platform`.
+
+pub(crate) mod config;
+pub(crate) mod core;
+pub(crate) mod event;
+pub(crate) mod failover;
+pub(crate) mod flight;
+pub(crate) mod hedge;
+pub(crate) mod link;
+pub(crate) mod nodes;
+pub(crate) mod platform;
+pub(crate) mod signin;
+pub(crate) mod tokio_platform;
+pub(crate) mod trace;
