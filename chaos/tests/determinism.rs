@@ -55,9 +55,16 @@ fn p7_nodes_that_lie_to_a_member_are_found_out() {
 }
 
 #[test]
+fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
+    let (passed, output) = sweep(&["--seed", "2", "--scenario", "keyring-lies"]);
+    assert!(passed && output.contains("keyring-lie-found-out 41"), "{output}");
+    assert!(output.contains("honest-change-accepted 5"), "{output}");
+}
+
+#[test]
 fn p7_members_read_what_is_meant_for_them() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "secrets"]);
-    assert!(passed && output.contains("secret-judged 9"), "{output}");
+    assert!(passed && output.contains("secret-judged 18"), "{output}");
 }
 
 #[test]

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Error, ErrorCode};
+use unibus_client::{Client, Error, ErrorCode, Platform};
 use unibus_proto::backup::files_of;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::BackupRecord;
 
 use crate::run::{Run, locked};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::runtime::SimRuntime;
 
 /// Pause after an attempt that failed.
@@ -51,7 +50,10 @@ impl Run {
 }
 
 /// Fetches the files that are missing from a new backup.
-async fn fetch(client: &Client<SimPlatform>, files: &mut BTreeMap<FileSum, Bytes>) -> Result<BackupRecord, Error> {
+pub(crate) async fn fetch<P: Platform>(
+    client: &Client<P>,
+    files: &mut BTreeMap<FileSum, Bytes>,
+) -> Result<BackupRecord, Error> {
     let mut backup = client.create_backup().await?;
     let record = backup.record().clone();
     for sum in files_of(&record).map_err(|why| Error::new(ErrorCode::Internal, why))? {

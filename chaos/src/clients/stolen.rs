@@ -9,6 +9,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
 
+use super::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Run, locked};
@@ -17,15 +18,18 @@ use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a replaced key is shown, and used when the room's admins have signed it";
 
-/// Plays the scenario while the cluster does other work.
+/// Plays the scenario while the cluster does other work, in a room with letters and in one with keyrings.
 pub(crate) async fn play(run: &Run, plan: &Plan, dir: &Path) -> Result<(), Violation> {
     let broken = |what: String| Violation { invariant: INVARIANT, what };
-    let found = Box::pin(script(run, plan, dir)).await.map_err(|error| broken(error.to_string()))?;
-    for (what, found, expected) in found {
-        if found != expected {
-            return Err(broken(format!("{what}: found {found}, expected {expected}")));
+    for (kind, keyrings) in [("letters", false), ("keyrings", true)] {
+        let found = Box::pin(script(run, plan, dir, kind, keyrings)).await;
+        for (what, found, expected) in found.map_err(|error| broken(format!("with {kind}: {error}")))? {
+            // Each kind has users of its own, whose handles end with its name.
+            if found.replace(&format!("-{kind}"), "") != expected {
+                return Err(broken(format!("with {kind}: {what}: found {found}, expected {expected}")));
+            }
+            *locked(&run.fired).entry("key-replaced").or_default() += 1;
         }
-        *locked(&run.fired).entry("key-replaced").or_default() += 1;
     }
     Ok(())
 }
@@ -76,23 +80,26 @@ impl Member {
 /// Description, found value and expected value.
 type Found = (&'static str, String, &'static str);
 
-async fn script(run: &Run, plan: &Plan, dir: &Path) -> Result<Vec<Found>, Error> {
+async fn script(run: &Run, plan: &Plan, dir: &Path, kind: &str, keyrings: bool) -> Result<Vec<Found>, Error> {
+    let first_client = if keyrings { 644 } else { 640 };
+    let keys = |name: &str| dir.join(format!("robbed.{kind}.{name}"));
     let somebody = |name: &str, keys: &str| {
-        let mut random = Random::stream(plan.seed, keys, 0);
+        let mut random = Random::stream(plan.seed, keys, keyrings.into());
+        let name = format!("{name}-{kind}");
         Identity::generate(name.parse().expect("a handle"), DeviceKind::Person, 1, |buffer| random.fill(buffer))
     };
     let (stolen, new, other) = (somebody("erin", "stolen"), somebody("erin", "new"), somebody("frank", "frank"));
     let [admin, _] = run.members(plan);
-    let subject: Subject = "team.robbed".parse().expect("a subject");
-    let alice = Member::new(run, 640, &admin, &subject, &dir.join("robbed.alice")).await?;
+    let subject: Subject = format!("robbed.{kind}").parse().expect("a subject");
+    let alice = Member::new(run, first_client, &admin, &subject, &keys("alice")).await?;
     let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
-    alice.client.create_room(&subject, policy).await?;
+    create_encrypted(&alice.client, &subject, policy, keyrings).await?;
     for person in [&stolen, &other] {
         alice.client.add_user(&person.public_card(), UserRole::Member).await?;
         alice.client.add_member(&subject, &person.handle, RoomRole::Member).await?;
     }
-    let erin = Member::new(run, 641, &stolen, &subject, &dir.join("robbed.erin")).await?;
-    let frank = Member::new(run, 642, &other, &subject, &dir.join("robbed.frank")).await?;
+    let erin = Member::new(run, first_client + 1, &stolen, &subject, &keys("erin")).await?;
+    let frank = Member::new(run, first_client + 2, &other, &subject, &keys("frank")).await?;
     erin.say("one").await?;
     alice.say("two").await?;
     frank.say("three").await?;
@@ -109,7 +116,7 @@ async fn script(run: &Run, plan: &Plan, dir: &Path) -> Result<Vec<Found>, Error>
         ("shown to a member", frank.to_compare().await?, "erin by alice"),
     ];
 
-    let erin = Member::new(run, 643, &new, &subject, &dir.join("robbed.again")).await?;
+    let erin = Member::new(run, first_client + 3, &new, &subject, &keys("again")).await?;
     let refused = erin.say("too early").await.err();
     let why = refused.filter(|error| error.code == ErrorCode::Forbidden && error.message.contains("adds you again"));
     found.push(("the new key before the room's admins have signed it", why.is_some().to_string(), "true"));

@@ -73,6 +73,8 @@ pub enum Mutant {
     BackupUnconfirmed,
     /// A restored cluster hands out one-time keys from before.
     KeysSurviveRestore,
+    /// Messages are stored under a keyring of an earlier roster, which a new member cannot open.
+    OldKeyringAccepted,
     /// A restarted leader leads on without an election (needs no special build; caught in the scenario leader-restore).
     EnableLeaderRestore,
     /// An answer to a heartbeat counts only if it comes before the next heartbeat is due.

@@ -76,8 +76,10 @@ pub enum Scenario {
     SpreadLeaders,
     /// One-time keys are taken while the leader of their shard loses power again and again.
     KeysTaken,
-    /// All nodes lie to a member of an encrypted room, in one way after another.
+    /// All nodes lie to a member of a room with letters, in one way after another.
     LyingNodes,
+    /// All nodes lie to a member of a room with keyrings, whose programs have a disk, a trust file or neither.
+    KeyringLies,
     /// Members of encrypted rooms send messages and requests where nothing is stored, and join late where history is
     /// shared.
     Secrets,
@@ -150,6 +152,7 @@ fn one(plan: &Plan, sim: &Sim) -> ExitCode {
         Some(Scenario::SpreadLeaders) => scenarios::spread_leaders(seed, trace),
         Some(Scenario::KeysTaken) => scenarios::keys_taken(seed, trace),
         Some(Scenario::LyingNodes) => lies::lying_nodes(seed, trace),
+        Some(Scenario::KeyringLies) => scenarios::keyring_lies::keyring_lies(seed, trace),
         Some(Scenario::Secrets) => secrets::secrets(seed, trace),
         Some(Scenario::KeysSetBack) => set_back::keys_set_back(seed, trace),
         Some(Scenario::SiblingPrograms) => siblings::sibling_programs(seed, trace),

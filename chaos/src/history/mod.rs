@@ -3,6 +3,7 @@
 
 pub mod file;
 pub mod in_order;
+pub mod keyrings;
 pub mod log_time;
 pub mod old_copies;
 pub mod record;
@@ -151,6 +152,8 @@ pub struct History {
     pub restored: Option<Box<History>>,
     /// Messages of a consumer with a key.
     pub in_order: in_order::InOrder,
+    /// Events in the encrypted room.
+    pub keyrings: keyrings::Keyrings,
     /// Faults that hit. No checker reads them; they explain the rest.
     pub faults: Vec<Hit>,
 }
@@ -335,6 +338,7 @@ pub(crate) mod testing {
             removals: Default::default(),
             restored: None,
             in_order: Default::default(),
+            keyrings: Default::default(),
             faults: Vec::new(),
         }
     }

@@ -5,6 +5,7 @@ pub mod consumers;
 pub mod ephemeral;
 pub mod fence;
 pub mod in_order;
+pub mod keyrings;
 pub mod log_time;
 pub mod monotonic_reads;
 pub mod no_phantom;
@@ -43,7 +44,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 18] = [
+pub const ALL: [Check; 19] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -62,6 +63,7 @@ pub const ALL: [Check; 18] = [
     removals::check,
     restored::check,
     in_order::check,
+    keyrings::check,
 ];
 
 /// Runs every checker, and returns all violations.

@@ -233,6 +233,7 @@ impl Run {
     /// Applies load and faults, then checks what a healed cluster must do.
     async fn through(&self, plan: &Plan, rooms: &[RoomId]) -> Result<(), Violation> {
         let members = self.members(plan);
+        let encrypted = self.start_keyrings(plan).await?;
         self.start_ephemeral(plan, &members).await?;
         self.start_fences(plan).await?;
         self.start_keys(plan).await;
@@ -260,6 +261,7 @@ impl Run {
                 return Err(liveness(format!("a producer has no answer {patience:?} after everything was healed")));
             }
         }
+        let encrypted = encrypted.finish().await?;
         self.handle.note("all answered");
         self.converge().await?;
         self.check_steady(rooms[0], healed).await?;
@@ -273,6 +275,7 @@ impl Run {
         self.power_cycle().await?;
         self.scan_removals();
         self.scan_in_order();
+        Box::pin(encrypted.read_all()).await?;
         self.scan(rooms).await?;
         self.scan_files().await?;
         self.restore(rooms).await

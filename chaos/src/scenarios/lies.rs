@@ -1,4 +1,4 @@
-//! Nodes that lie to a member of an encrypted room (P7). The real SDK must detect each lie, say which it is, and
+//! Nodes that lie to a member of a room with letters (P7). The real SDK must detect each lie, say which it is, and
 //! encrypt nothing for anybody else.
 
 use std::path::Path;
@@ -17,6 +17,7 @@ use unibus_proto::v1::{
     RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
 };
 
+use super::scene::with_letters;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
@@ -69,7 +70,7 @@ impl<'a> Scene<'a> {
         let honest = run.client().await;
         honest.add_user(&bob.public_card(), UserRole::Member).await?;
         let subject: Subject = "team.secrets".parse().expect("a subject");
-        honest.create_room(&subject, RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).await?;
+        honest.create_room_with(&subject, with_letters()).await?;
         honest.add_member(&subject, &bob.handle, RoomRole::Member).await?;
         let load = run.load();
         let bob = load.connect(&run.platform(620), &bob, None).await;
@@ -213,7 +214,7 @@ impl<'a> Scene<'a> {
         let failed = |error: Error| broken(format!("changing members without a lie: {error}"));
         let eve = self.outsider().await.map_err(failed)?;
         let room = self.alice.room(&self.subject).await.map_err(failed)?;
-        let invented = self.invent_roster(&eve, &room);
+        let invented = invent_roster(&eve, self.alice.identity(), &room, self.alice.cluster_id());
         let show = |entries: Vec<RosterEntry>| {
             self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
                 answer.entries = if answer.entries.is_empty() { Vec::new() } else { entries.clone() };
@@ -266,35 +267,9 @@ impl<'a> Scene<'a> {
         self.alice.add_user(&eve.public_card(), UserRole::Member).await?;
         let client = self.run.load().connect(&self.run.platform(622), &eve, None).await;
         let own: Subject = "eve.own".parse().expect("a subject");
-        client.create_room(&own, RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).await?;
+        client.create_room_with(&own, with_letters()).await?;
         Sealer::new(client, &self.dir.join("eve")).resolve(&own).await?;
         Ok(eve)
-    }
-
-    /// A roster with the id and the subject of `room`, which `author` has created and alice belongs to.
-    fn invent_roster(&self, author: &Identity, room: &Room) -> Vec<RosterEntry> {
-        let cluster = self.alice.cluster_id();
-        let about = |op: RosterOp, user: &Identity| RosterEvent {
-            op: op.into(),
-            subject_user: user.handle.to_string(),
-            subject_key_fingerprint: unibus_proto::signed::sha256(user.user_key.as_bytes()).to_vec().into(),
-            role: RoomRole::Admin.into(),
-            ..RosterEvent::default()
-        };
-        let create = RosterEvent {
-            room_id: room.room_id.clone(),
-            subject: room.subject.clone(),
-            policy: room.policy,
-            actor_user: author.handle.to_string(),
-            actor_device: author.device_id().to_bytes(),
-            actor_list_version: 1,
-            created_ms: room.created_ms,
-            ..about(RosterOp::Create, author)
-        };
-        let event = Some(Signed::sign(cluster, &create, &[&author.device_key]));
-        let first = RosterEntry { event, actor: Some(author.actor_proof(cluster)), sequence: 0 };
-        let second = forged(author, &first, cluster, about(RosterOp::Add, self.alice.identity()));
-        vec![first, second]
     }
 
     /// Hides the roster's events above `height`. An unsigned bump stands in for the epoch of a hidden removal.
@@ -313,8 +288,7 @@ impl<'a> Scene<'a> {
     /// Only the signature of an admin who removed the room frees its subject for another one.
     async fn about_removal(&self) -> Result<Result<(), Violation>, Error> {
         let says = "no signature of an admin who removed";
-        let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
-        let other = self.alice.create_room(&"team.other".parse().expect("a subject"), policy).await?.room;
+        let other = self.alice.create_room_with(&"team.other".parse().expect("a subject"), with_letters()).await?.room;
         let first = self.alice.room(&self.subject).await?.room_id;
         let swap = move |answer: &mut GetRoomResponse| answer.room = Some(other.clone());
         self.liar.tell("GetRoom", swap.clone());
@@ -336,7 +310,7 @@ impl<'a> Scene<'a> {
         }
 
         self.alice.remove_room(&self.subject).await?;
-        self.alice.create_room(&self.subject, policy).await?;
+        self.alice.create_room_with(&self.subject, with_letters()).await?;
         self.alice.add_member(&self.subject, &self.bob.identity().handle, RoomRole::Member).await?;
         self.say(&self.sealer, "in the next room").await?;
         self.bobs.resolve(&self.subject).await.map(|_| Ok(()))
@@ -405,6 +379,36 @@ impl<'a> Scene<'a> {
         }
         Ok(Ok(()))
     }
+}
+
+/// A roster with the id and the subject of `room`, which `author` has created and `member` belongs to.
+pub(super) fn invent_roster(
+    author: &Identity,
+    member: &Identity,
+    room: &Room,
+    cluster: unibus_proto::id::ClusterId,
+) -> Vec<RosterEntry> {
+    let about = |op: RosterOp, user: &Identity| RosterEvent {
+        op: op.into(),
+        subject_user: user.handle.to_string(),
+        subject_key_fingerprint: unibus_proto::signed::sha256(user.user_key.as_bytes()).to_vec().into(),
+        role: RoomRole::Admin.into(),
+        ..RosterEvent::default()
+    };
+    let create = RosterEvent {
+        room_id: room.room_id.clone(),
+        subject: room.subject.clone(),
+        policy: room.policy,
+        actor_user: author.handle.to_string(),
+        actor_device: author.device_id().to_bytes(),
+        actor_list_version: 1,
+        created_ms: room.created_ms,
+        ..about(RosterOp::Create, author)
+    };
+    let event = Some(Signed::sign(cluster, &create, &[&author.device_key]));
+    let first = RosterEntry { event, actor: Some(author.actor_proof(cluster)), sequence: 0 };
+    let second = forged(author, &first, cluster, about(RosterOp::Add, member));
+    vec![first, second]
 }
 
 fn owner(list: &Signed) -> String {

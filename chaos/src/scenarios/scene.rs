@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use unibus_client::e2e::{Refusal, Sealer};
-use unibus_client::{Client, Error, Item, Message, Start, SubscribeOptions};
+use unibus_client::{Client, Error, Item, Message, RoomSettings, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
@@ -24,7 +24,12 @@ pub(super) const CAROL: usize = 2;
 /// The text of a message for a reader, or the reason why there is none.
 pub(super) type Read = Result<String, Refusal>;
 
-/// An encrypted room with three members. Alice has published its first message before the others joined.
+/// The settings of a stored, encrypted room whose keys travel only in letters.
+pub(super) fn with_letters() -> RoomSettings {
+    RoomSettings::new(RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).keyrings(false)
+}
+
+/// A room with letters and three members. Alice has published its first message before the others joined.
 pub(super) struct Scene<'a> {
     invariant: &'static str,
     pub run: &'a Run,
@@ -41,7 +46,7 @@ impl<'a> Scene<'a> {
         let carol = Identity::generate(name, DeviceKind::Service, 1, |buffer| random.fill(buffer));
         let admin = run.client().await;
         let subject: Subject = "team.secrets".parse().expect("a subject");
-        admin.create_room(&subject, RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }).await?;
+        admin.create_room_with(&subject, with_letters()).await?;
         for person in [&bob, &carol] {
             admin.add_user(&person.public_card(), UserRole::Member).await?;
         }

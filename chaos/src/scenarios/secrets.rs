@@ -1,6 +1,6 @@
 //! Encrypted rooms between the real SDK and real nodes (P7). One stores nothing: members who listen read messages, ask
 //! and answer, and detect a node that shows a message again, or something else in its place. The other one shares its
-//! history: members who come later read earlier messages.
+//! history: members who come later read earlier messages. Both are played with letters and with keyrings.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 
+use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
@@ -41,10 +42,12 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
         ("said before bob came", Ok("four".into())),
         ("said while bob was gone", Err(Refusal::KeyPending)),
     ];
-    if found != expected {
-        return Err(broken(format!("found {found:?}, expected {expected:?}")));
+    for (keyrings, found) in found {
+        if found != expected {
+            return Err(broken(format!("with {}: found {found:?}, expected {expected:?}", kind(keyrings))));
+        }
+        *locked(&run.fired).entry("secret-judged").or_default() += found.len() as u64;
     }
-    *locked(&run.fired).entry("secret-judged").or_default() += found.len() as u64;
     run.publish(rooms[0], "after").await;
     run.converge().await?;
     run.scan(&rooms).await
@@ -57,22 +60,32 @@ fn broken(what: String) -> Violation {
 /// The text that a reader was shown, or the reason why there is none.
 type Read = (&'static str, Result<String, Refusal>);
 
-async fn play(run: &Run, plan: &Plan, dir: &Path) -> Result<Vec<Read>, Error> {
+fn kind(keyrings: bool) -> &'static str {
+    if keyrings { "keyrings" } else { "letters" }
+}
+
+/// Returns what was read without keyrings, and with them.
+async fn play(run: &Run, plan: &Plan, dir: &Path) -> Result<Vec<(bool, Vec<Read>)>, Error> {
     let (alice, [_, bob]) = (run.client().await, run.members(plan));
     alice.add_user(&bob.public_card(), UserRole::Member).await?;
     let bob = run.load().connect(&run.platform(680), &bob, None).await;
     let (hers, his) = (dir.join("alice"), dir.join("bob"));
-    let live = Box::pin(talk((&alice, &hers), (&bob, &his))).await?;
-    Ok([live, come_later((&alice, &hers), (&bob, &his)).await?].concat())
+    let mut found = Vec::new();
+    for keyrings in [false, true] {
+        let live = Box::pin(talk((&alice, &hers), (&bob, &his), keyrings)).await?;
+        let stored = Box::pin(come_later((&alice, &hers), (&bob, &his), keyrings)).await?;
+        found.push((keyrings, [live, stored].concat()));
+    }
+    Ok(found)
 }
 
 /// A client, and the directory with its keys.
 type Person<'a> = (&'a Client<SimPlatform>, &'a Path);
 
 /// Plays the room that stores nothing.
-async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>) -> Result<Vec<Read>, Error> {
-    let subject = "live.secrets".parse().expect("a subject");
-    alice.create_room(&subject, RoomPolicy { encrypt: true, ..RoomPolicy::default() }).await?;
+async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings: bool) -> Result<Vec<Read>, Error> {
+    let subject = format!("live.{}", kind(keyrings)).parse().expect("a subject");
+    create_encrypted(alice, &subject, RoomPolicy::default(), keyrings).await?;
     alice.add_member(&subject, &bob.identity().handle, RoomRole::Member).await?;
     let (mut bobs, mut alices) = (Ear::open(bob, &subject, his).await?, Ear::open(alice, &subject, hers).await?);
     let seals = Seals::of(Sealer::new(alice.clone(), hers), &subject).await?;
@@ -113,10 +126,11 @@ async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>) -> Result<Vec<R
 }
 
 /// Plays the room that shares its history, until it no longer does.
-async fn come_later((alice, hers): Person<'_>, (bob, his): Person<'_>) -> Result<Vec<Read>, Error> {
-    let (subject, bobs): (Subject, _) = ("team.notes".parse().expect("a subject"), &bob.identity().handle);
+async fn come_later((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings: bool) -> Result<Vec<Read>, Error> {
+    let subject: Subject = format!("notes.{}", kind(keyrings)).parse().expect("a subject");
+    let bobs = &bob.identity().handle;
     let policy = RoomPolicy { encrypt: true, persist: true, share_history: true, ..RoomPolicy::default() };
-    alice.create_room(&subject, policy).await?;
+    create_encrypted(alice, &subject, policy, keyrings).await?;
     let (sealer, seals) = (Sealer::new(alice.clone(), hers), Sealer::new(alice.clone(), hers));
     let (publisher, seals) = (alice.publisher(&subject).open().await?, Seals::of(seals, &subject).await?);
     seals.send(&publisher, Message::new("four")).await?;

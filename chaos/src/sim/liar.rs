@@ -21,6 +21,8 @@ const PREFIX_BYTES: usize = 5;
 
 /// Alters an encoded answer.
 type Lie = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+/// The encoded requests of the calls that are overheard.
+type Overheard = Arc<Mutex<BTreeMap<String, Vec<Bytes>>>>;
 type Lies = Arc<Mutex<BTreeMap<&'static str, Lie>>>;
 
 /// Platform of the client to which nodes lie.
@@ -28,12 +30,13 @@ type Lies = Arc<Mutex<BTreeMap<&'static str, Lie>>>;
 pub struct Liar {
     inner: SimPlatform,
     lies: Lies,
+    overheard: Overheard,
 }
 
 impl Liar {
     /// A platform without lies.
     pub fn new(inner: SimPlatform) -> Self {
-        Self { inner, lies: Lies::default() }
+        Self { inner, lies: Lies::default(), overheard: Overheard::default() }
     }
 
     /// Alters all nodes' answers to a call, such as "ReadRoster", from now on.
@@ -46,6 +49,17 @@ impl Liar {
         self.lies.lock().insert(call, Arc::new(alter));
     }
 
+    /// Keeps the requests of a unary call from now on. A lying node learns them even if it refuses them.
+    pub fn overhear(&self, call: &str) {
+        self.overheard.lock().insert(call.into(), Vec::new());
+    }
+
+    /// Stops overhearing a call, and returns its requests.
+    pub fn overheard<M: Message + Default>(&self, call: &str) -> Vec<M> {
+        let requests = self.overheard.lock().remove(call).unwrap_or_default();
+        requests.into_iter().map(|request| M::decode(request).expect("the SDK encoded it")).collect()
+    }
+
     /// Ends all lies.
     pub fn be_honest(&self) {
         self.lies.lock().clear();
@@ -56,7 +70,7 @@ impl Platform for Liar {
     type Channel = LiarChannel;
 
     fn channel(&self, address: &str) -> LiarChannel {
-        LiarChannel { inner: self.inner.channel(address), lies: self.lies.clone() }
+        LiarChannel { inner: self.inner.channel(address), lies: self.lies.clone(), overheard: self.overheard.clone() }
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -85,6 +99,7 @@ impl Platform for Liar {
 pub struct LiarChannel {
     inner: SimChannel,
     lies: Lies,
+    overheard: Overheard,
 }
 
 impl Service<http::Request<Body>> for LiarChannel {
@@ -97,15 +112,21 @@ impl Service<http::Request<Body>> for LiarChannel {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let call = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let lie = self.lies.lock().get(call).cloned();
+        let call = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+        let lie = self.lies.lock().get(call.as_str()).cloned();
         if lie.is_some() {
             // The answer is decoded as one message.
             request.headers_mut().remove(unibus_proto::progress::HEADER);
         }
-        let answer = self.inner.call(request);
+        let mut inner = self.inner.clone();
+        let overheard = self.overheard.clone();
         Box::pin(async move {
-            let (head, body) = answer.await?.into_parts();
+            if overheard.lock().contains_key(&call) {
+                let sent = std::mem::take(request.body_mut()).collect().await?.to_bytes();
+                overheard.lock().entry(call).and_modify(|requests| requests.push(sent.slice(PREFIX_BYTES..)));
+                *request.body_mut() = Body::new(Full::new(sent));
+            }
+            let (head, body) = Service::call(&mut inner, request).await?.into_parts();
             let Some(lie) = lie else { return Ok(http::Response::from_parts(head, Body::new(body))) };
             let whole = body.collect().await?;
             let (trailers, answer) = (whole.trailers().cloned(), whole.to_bytes());

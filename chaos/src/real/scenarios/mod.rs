@@ -34,7 +34,7 @@ pub enum Real {
     Abuse(Abuse),
     /// A follower is down while others purge the log that it lacks, and is killed while it catches up by snapshot.
     Away(Away),
-    /// Members talk in an encrypted room; then the nodes' disks, logs and memory are searched for their messages.
+    /// Members talk in encrypted rooms; then the nodes' disks, logs, memory and a backup are searched for messages and keys.
     Canary(Canary),
     /// A node's tables are deleted, cut, altered and replaced by an older copy while it is down.
     Tree(Tree),
@@ -101,7 +101,7 @@ impl Away {
 /// Arguments of `canary`.
 #[derive(Args, Clone, Debug)]
 pub struct Canary {
-    /// Messages to the encrypted room and to a plaintext one, for each node that is killed meanwhile.
+    /// Messages to each encrypted room and to a plaintext one, for each node that is killed meanwhile.
     #[arg(long, default_value_t = 1_000)]
     pub messages: u64,
     /// Seed of the messages (decimal or 0x...).

@@ -1,6 +1,6 @@
-//! Members talk in an encrypted room while one node after another is killed. Then the nodes' raw disks, logs and
-//! process memory are searched for the messages and the members' private keys (P7, I12). Messages to a plaintext room
-//! beside it must be found: otherwise the search proves nothing.
+//! Members talk in a room with letters and in one with keyrings while one node after another is killed. Then the nodes'
+//! raw disks, logs, process memory and a backup are searched for the messages, the members' private keys and the secrets
+//! of the keyrings (P7, I12). Messages to a plaintext room must be found: otherwise the search proves nothing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,21 +8,24 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 use unibus_client::e2e::Sealer;
 use unibus_client::proto::files::Identity;
-use unibus_client::{Client, Item, Message, Publisher, Start, SubscribeOptions, TokioPlatform};
+use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions, TokioPlatform};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 
 use super::canary::search::{Found, Search};
+use crate::clients::backups;
 use crate::invariants::Violation;
 use crate::real::fault::Deed;
 use crate::real::floor::{FloorConfig, minted};
 use crate::real::stage::Stage;
 use crate::sim::random::Random;
 
+mod keyrings;
 pub mod search;
 
-const SEALED: &str = "canary.sealed";
+const LETTERS: &str = "canary.letters";
+const KEYRINGS: &str = "canary.keyrings";
 const PLAIN: &str = "canary.plain";
 /// Number of messages that are published at a time.
 const TOGETHER: u64 = 50;
@@ -34,7 +37,7 @@ const REPEATED: usize = 16;
 pub struct CanaryConfig {
     /// Seed of the messages.
     pub seed: u64,
-    /// Messages to each of the two rooms, for each node that is killed.
+    /// Messages to each of the three rooms, for each node that is killed.
     pub messages: u64,
     /// Settings of the nodes.
     pub floor: FloorConfig,
@@ -43,7 +46,7 @@ pub struct CanaryConfig {
 /// Results of the scenario.
 #[derive(Debug, Default)]
 pub struct CanaryReport {
-    /// Messages of the encrypted room that the other member read.
+    /// Messages of the encrypted rooms that the other member read.
     pub read: u64,
     /// Bytes that were searched, by place.
     pub searched: BTreeMap<&'static str, u64>,
@@ -61,7 +64,7 @@ impl CanaryReport {
         let finds = |place| self.control.get(place).is_some_and(|hits| *hits > 0);
         match self.violations.is_empty() {
             false => 1,
-            true if finds(DISK) && finds(MEMORY) => 0,
+            true if finds(DISK) && finds(MEMORY) && finds(BACKUP) => 0,
             true => 2,
         }
     }
@@ -84,11 +87,22 @@ impl CanaryReport {
     fn broken(&mut self, what: String) {
         self.violations.push(Violation { invariant: "P7", what });
     }
+
+    /// Records the hits in one place of `owner`. The first secret is that of the plaintext room, which must be found.
+    fn note(&mut self, place: &'static str, owner: &str, found: Found, secrets: &[(String, Vec<u8>)]) {
+        for ((secret, form), times) in found {
+            match secret {
+                0 => *self.control.entry(place).or_default() += times,
+                _ => self.broken(format!("{place} of {owner}: {} was found {times} times, {form}", secrets[secret].0)),
+            }
+        }
+    }
 }
 
 const DISK: &str = "raw disks";
 const LOG: &str = "logs";
 const MEMORY: &str = "memory";
+const BACKUP: &str = "backup";
 
 /// Runs the scenario.
 pub async fn run(config: &CanaryConfig) -> Result<CanaryReport, String> {
@@ -111,24 +125,44 @@ async fn play(config: &CanaryConfig, stage: &mut Stage, report: &mut CanaryRepor
         talked.and(killed)?;
         stage.act(at, Deed::Start).await?;
         stage.all_ready().await;
-        eprintln!("{} was killed while both rooms were written to", stage.floor.nodes[at].name);
+        eprintln!("{} was killed while the rooms were written to", stage.floor.nodes[at].name);
     }
     report.violations.extend(stage.take_broken());
-    report.read = bob.reads(&sealed).await?;
-    let expected = config.messages * stage.floor.nodes.len() as u64;
+    report.read = bob.reads(LETTERS, &sealed).await? + bob.reads(KEYRINGS, &sealed).await?;
+    let expected = 2 * config.messages * stage.floor.nodes.len() as u64;
     if report.read != expected {
         report.broken(format!("a member reads {} of {expected} messages", report.read));
     }
     let mut secrets = vec![("the words of the plaintext room".to_owned(), plain.into_bytes())];
-    secrets.push(("the words of the encrypted room".to_owned(), sealed.into_bytes()));
+    secrets.push(("the words of the encrypted rooms".to_owned(), sealed.into_bytes()));
+    secrets.extend(keyrings::secrets(&alice.client, KEYRINGS).await?);
     for member in [alice, bob] {
         let named = |(key, secret)| (format!("{key} of {}", member.identity.handle), secret);
         secrets.extend(["the user key", "the device key", "the Olm key"].into_iter().zip(member.secrets).map(named));
     }
+    look_in_backup(stage.client(), &secrets, report).await?;
     tokio::task::block_in_place(|| look(stage, &secrets, report)).map_err(|error| format!("search the nodes: {error}"))
 }
 
-/// Searches each place of each node. The first secret is that of the plaintext room, which must be found.
+/// Takes a backup, and searches its record and its files as the nodes send them.
+async fn look_in_backup(
+    admin: &Client,
+    secrets: &[(String, Vec<u8>)],
+    report: &mut CanaryReport,
+) -> Result<(), String> {
+    let mut files = BTreeMap::new();
+    let record = backups::fetch(admin, &mut files).await.map_err(|error| format!("take a backup: {error}"))?;
+    let search = Search::new(secrets.iter().map(|(_, secret)| &secret[..]))?;
+    let mut found = Found::new();
+    for file in files.into_values().chain([prost::Message::encode_to_vec(&record).into()]) {
+        search.read(&file[..], &mut found).map_err(|error| format!("search the backup: {error}"))?;
+        *report.searched.entry(BACKUP).or_default() += file.len() as u64;
+    }
+    report.note(BACKUP, "the cluster", found, secrets);
+    Ok(())
+}
+
+/// Searches each place of each node.
 fn look(stage: &Stage, secrets: &[(String, Vec<u8>)], report: &mut CanaryReport) -> Result<(), String> {
     let search = Search::new(secrets.iter().map(|(_, secret)| &secret[..]))?;
     for node in &stage.floor.nodes {
@@ -142,15 +176,7 @@ fn look(stage: &Stage, secrets: &[(String, Vec<u8>)], report: &mut CanaryReport)
             };
             let searched = searched.map_err(|error| format!("{place} of {}: {error}", node.name))?;
             *report.searched.entry(place).or_default() += searched;
-            for ((secret, form), times) in found {
-                match secret {
-                    0 => *report.control.entry(place).or_default() += times,
-                    _ => report.broken(format!(
-                        "{place} of {}: {} was found {times} times, {form}",
-                        node.name, secrets[secret].0
-                    )),
-                }
-            }
+            report.note(place, &node.name, found, secrets);
         }
     }
     Ok(())
@@ -180,11 +206,11 @@ impl Member {
         Ok(Self { identity, secrets, client, sealer })
     }
 
-    /// Number of messages in the encrypted room that the member can read and that contain `word`.
-    async fn reads(&self, word: &str) -> Result<u64, String> {
+    /// Number of messages in an encrypted room that the member can read and that contain `word`.
+    async fn reads(&self, subject: &str, word: &str) -> Result<u64, String> {
         let failed = |error| format!("{} reads: {error}", self.identity.handle);
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        let filter: SubjectFilter = SEALED.parse().map_err(|error| format!("{error}"))?;
+        let filter: SubjectFilter = subject.parse().map_err(|error| format!("{error}"))?;
         let mut subscription = self.client.subscribe(&filter, Start::Earliest, options).await.map_err(failed)?;
         let mut read = 0;
         while let Some(item) = subscription.next().await {
@@ -197,43 +223,44 @@ impl Member {
     }
 }
 
-/// The two rooms, and the member who publishes there.
+/// The three rooms, and the member who publishes there.
 struct Rooms<'a> {
     speaker: &'a Member,
-    sealed: (Publisher, RoomId),
+    sealed: Vec<(Publisher, RoomId)>,
     plain: Publisher,
 }
 
 impl<'a> Rooms<'a> {
     async fn make(speaker: &'a Member, listener: &Member) -> Result<Self, String> {
         let failed = |error| format!("make the rooms: {error}");
-        let [sealed, plain] = [SEALED, PLAIN].map(|subject| subject.parse::<Subject>().expect("a subject"));
-        for (subject, encrypt) in [(&sealed, true), (&plain, false)] {
-            let policy = RoomPolicy { encrypt, persist: true, ..RoomPolicy::default() };
-            speaker.client.create_room(subject, policy).await.map_err(failed)?;
+        let [letters, keyrings, plain] = [LETTERS, KEYRINGS, PLAIN].map(|it| it.parse::<Subject>().expect("a subject"));
+        let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
+        speaker.client.create_room(&plain, policy).await.map_err(failed)?;
+
+        let mut sealed = Vec::new();
+        for (subject, has_keyrings) in [(&letters, false), (&keyrings, true)] {
+            let settings = RoomSettings::new(RoomPolicy { encrypt: true, ..policy }).keyrings(has_keyrings);
+            speaker.client.create_room_with(subject, settings).await.map_err(failed)?;
+            speaker.client.add_member(subject, &listener.identity.handle, RoomRole::Member).await.map_err(failed)?;
+            // From here on the listener has keys with which it can be sent letters.
+            listener.sealer.resolve(subject).await.map_err(failed)?;
+            let room = speaker.sealer.resolve(subject).await.map_err(failed)?.ok_or("the room is not encrypted")?;
+            sealed.push((speaker.client.publisher(subject).open().await.map_err(failed)?, room));
         }
-        let added = speaker.client.add_member(&sealed, &listener.identity.handle, RoomRole::Member).await;
-        added.map_err(failed)?;
-        // From here on the listener has keys with which it can be sent those of the room.
-        listener.sealer.resolve(&sealed).await.map_err(failed)?;
-        let room = speaker.sealer.resolve(&sealed).await.map_err(failed)?.ok_or("the room is not encrypted")?;
-        Ok(Self {
-            speaker,
-            sealed: (speaker.client.publisher(&sealed).open().await.map_err(failed)?, room),
-            plain: speaker.client.publisher(&plain).open().await.map_err(failed)?,
-        })
+        Ok(Self { speaker, sealed, plain: speaker.client.publisher(&plain).open().await.map_err(failed)? })
     }
 
-    /// Publishes each word to its room.
+    /// Publishes each word to its rooms.
     async fn talk(&self, messages: u64, [sealed, plain]: [&str; 2]) -> Result<(), String> {
         let failed = |error| format!("publish: {error}");
-        let (publisher, room) = &self.sealed;
         for first in (0..messages).step_by(TOGETHER as usize) {
             let numbers = first..messages.min(first + TOGETHER);
             let say = |word: &str| -> Vec<Message> {
                 numbers.clone().map(|number| format!("{number} {word}").repeat(REPEATED).into()).collect()
             };
-            self.speaker.sealer.publish(publisher, *room, &say(sealed)).await.map_err(failed)?;
+            for (publisher, room) in &self.sealed {
+                self.speaker.sealer.publish(publisher, *room, &say(sealed)).await.map_err(failed)?;
+            }
             let mut receipts = Vec::new();
             for message in say(plain) {
                 receipts.push(self.plain.enqueue(message).await.map_err(failed)?);
@@ -251,9 +278,10 @@ mod tests {
     #[test]
     fn a_search_that_finds_no_plaintext_proves_nothing() {
         let report = |control| CanaryReport { control: BTreeMap::from(control), ..CanaryReport::default() };
-        assert_eq!(report([(DISK, 0), (MEMORY, 1)]).exit_code(), 2);
-        assert_eq!(report([(DISK, 1), (LOG, 1)]).exit_code(), 2);
-        let mut finds = report([(DISK, 1), (MEMORY, 1)]);
+        assert_eq!(report([(DISK, 0), (MEMORY, 1), (BACKUP, 1)]).exit_code(), 2);
+        assert_eq!(report([(DISK, 1), (MEMORY, 1), (BACKUP, 0)]).exit_code(), 2);
+        assert_eq!(report([(DISK, 1), (LOG, 1), (BACKUP, 1)]).exit_code(), 2);
+        let mut finds = report([(DISK, 1), (MEMORY, 1), (BACKUP, 1)]);
         assert_eq!(finds.exit_code(), 0);
         finds.broken("found".into());
         assert_eq!(finds.exit_code(), 1);
