@@ -21,13 +21,14 @@ type Part = (&'static str, fn(&Dev));
 #[test]
 fn what_is_advised_does_what_it_says() {
     let dev = Dev::start();
-    let parts: [Part; 13] = [
+    let parts: [Part; 14] = [
         ("a line that is too long, in a file", a_file_with_a_line_that_is_too_long),
         ("a line that is too long, in a pipe", a_pipe_with_a_line_that_is_too_long),
         ("a majority is lost under many lines", |dev| {
             a_majority_is_lost(dev, "lost.plain --plaintext", "--rate 2000", 20_000)
         }),
-        ("the same in an encrypted room", |dev| a_majority_is_lost(dev, "lost.sealed", "", 3_000)),
+        ("the same in an encrypted room", |dev| a_majority_is_lost(dev, "lost.sealed", "--rate 2000", 8_000)),
+        ("the same with letters", |dev| a_majority_is_lost(dev, "lost.letters --forward-secret", "--rate 500", 3_000)),
         ("a majority is lost under one message", one_message_without_a_majority),
         ("messages in shell scripts", messages_in_shell_scripts),
         ("keys that cannot be used", keys_that_cannot_be_used),

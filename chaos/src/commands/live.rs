@@ -9,7 +9,7 @@ use unibus_chaos::output::ledger;
 use unibus_chaos::output::ledger::Amount;
 use unibus_chaos::real::args::{Power, Soak};
 use unibus_chaos::real::scenarios::Real;
-use unibus_chaos::real::scenarios::{abuse, away, canary, clocks, fence, full, older, reads, rot};
+use unibus_chaos::real::scenarios::{abuse, away, canary, clocks, fence, full, older, reads, rot, short_lived};
 use unibus_chaos::real::{doctor, power, soak, tree};
 
 /// Exit code when the harness failed. It says nothing about the product.
@@ -77,6 +77,10 @@ pub fn real(scenario: &Real) -> ExitCode {
             }
             Real::Canary(args) => {
                 let report = canary::run(&args.config()).await?;
+                (report.to_json(), report.exit_code())
+            }
+            Real::ShortLived(args) => {
+                let report = short_lived::run(&args.config()).await?;
                 (report.to_json(), report.exit_code())
             }
             Real::Clocks(args) => {

@@ -196,6 +196,10 @@ pub struct Plan {
     /// Free bytes below which nodes refuse messages or entries.
     #[serde(with = "file::SpaceMarksOf")]
     pub space: SpaceMarks,
+    /// Clients without a disk use an encrypted room. Their ciphertext takes its randomness from the operating system, so
+    /// the trace of such a run covers only the sizes of writes, and not their content.
+    #[serde(default)]
+    pub keyrings: bool,
     /// Faults, in order of time.
     pub faults: Vec<Timed>,
 }
@@ -226,6 +230,7 @@ impl Plan {
             producers: random.between(2, 4),
             pause_ms_max: [20, 60, 200][random.below(3) as usize],
             load_ms,
+            keyrings: !seed.is_multiple_of(4),
             link: link(&mut Random::stream(seed, "plan.net", 0)),
             sync_nanos: sync(&mut Random::stream(seed, "plan.disk", 0)),
             snapshot_log_bytes: [16 << 10, 64 << 10, 1 << 30][random.below(3) as usize],

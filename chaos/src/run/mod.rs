@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use unibus_client::{Client, Platform};
@@ -233,7 +234,7 @@ impl Run {
     /// Applies load and faults, then checks what a healed cluster must do.
     async fn through(&self, plan: &Plan, rooms: &[RoomId]) -> Result<(), Violation> {
         let members = self.members(plan);
-        let encrypted = self.start_keyrings(plan).await?;
+        let encrypted = if plan.keyrings { Some(self.start_keyrings(plan).await?) } else { None };
         self.start_ephemeral(plan, &members).await?;
         self.start_fences(plan).await?;
         self.start_keys(plan).await;
@@ -261,7 +262,7 @@ impl Run {
                 return Err(liveness(format!("a producer has no answer {patience:?} after everything was healed")));
             }
         }
-        let encrypted = encrypted.finish().await?;
+        let encrypted = OptionFuture::from(encrypted.map(|running| running.finish())).await.transpose()?;
         self.handle.note("all answered");
         self.converge().await?;
         self.check_steady(rooms[0], healed).await?;
@@ -275,7 +276,9 @@ impl Run {
         self.power_cycle().await?;
         self.scan_removals();
         self.scan_in_order();
-        Box::pin(encrypted.read_all()).await?;
+        if let Some(encrypted) = encrypted {
+            Box::pin(encrypted.read_all()).await?;
+        }
         self.scan(rooms).await?;
         self.scan_files().await?;
         self.restore(rooms).await

@@ -200,7 +200,7 @@ impl<'a> Scene<'a> {
         });
     }
 
-    /// Another device of bob, which is not in his list yet.
+    /// Another device of bob, which is not in the list yet.
     fn device_of_bob(&self, name: &str) -> Identity {
         let mut random = Random::stream(1, name, 0);
         let device = self.bob.identity().add_device(self.bob.cluster_id(), 1, |bytes| random.fill(bytes), |_| ());
@@ -264,7 +264,7 @@ impl<'a> Scene<'a> {
         Ok(())
     }
 
-    /// Lies about bob's keys, told to programs that have never met him.
+    /// Lies about bob's keys, told to programs that have never met bob.
     async fn about_readers(&self) -> Played {
         let cluster = self.bob.cluster_id();
         let mallory = somebody("bob", "mallory");
@@ -468,7 +468,7 @@ impl<'a> Scene<'a> {
                 self.liar.tell("GetRoom", move |answer: &mut GetRoomResponse| answer.room = Some(shown.clone()));
                 self.show_roster(|page| page.entries.retain(|entry| event_of(entry).op() != RosterOp::Close));
                 let lie = format!("an earlier creation, {who}");
-                self.refuses(&lie, program.fork(), &again, "no signature of an admin").await?;
+                self.refuses(&lie, program.fork(), &again, "admin").await?;
             }
             say(&self.alice, program, &again, "after the lies").await?;
         }

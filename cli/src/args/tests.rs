@@ -47,7 +47,8 @@ fn every_option_has_help_and_none_takes_a_secret() {
             let name = arg.get_long().unwrap_or_default();
             let takes = |value: &str| arg.get_value_names().is_some_and(|names| &*names[0] == value);
             for word in ["password", "passphrase", "secret", "token", "private"] {
-                assert!(!name.contains(word) || takes("FILE"), "{path}: --{name} would put a secret into argv");
+                let is_harmless = takes("FILE") || !arg.get_action().takes_values();
+                assert!(!name.contains(word) || is_harmless, "{path}: --{name} would put a secret into argv");
             }
             if (name.contains("key") || name.contains("identity")) && arg.get_action().takes_values() {
                 // The name of a header is no secret.

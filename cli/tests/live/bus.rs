@@ -118,7 +118,7 @@ fn with_bus(test: impl AsyncFnOnce(&Node, Unibus)) {
     runtime.block_on(Box::pin(async { test(&node, connect(&node).await).await }));
 }
 
-/// Adds the user bob, and signs him in.
+/// Adds the user bob, who then signs in.
 async fn add_bob(node: &Node) -> Unibus {
     node.ok("identity new bob");
     node.ok("user add bob --key bob.pub");

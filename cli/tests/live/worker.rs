@@ -149,7 +149,10 @@ fn shutdown_finishes_the_running_job_and_returns_the_others_uncounted() {
 
 #[test]
 fn a_job_without_its_key_is_neither_handled_nor_dead() {
-    let node = node_with_jobs(&["secret"], "--deliveries-max 1");
+    let node = Node::start();
+    node.ok("room create ops.jobs --forward-secret");
+    node.ok("consumer put ops.jobs w --from earliest --deliveries-max 1");
+    node.ok("pub ops.jobs secret");
     block_on(async {
         let bus = connect(&node).await.keys_in(node.path().join("empty"));
         let events = Arc::new(Mutex::new(Vec::new()));

@@ -7638,6 +7638,819 @@ pub mod key_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Everything that a keyring's secret is derived from, beside the cluster and the writer's device key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyringTerms {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// Handle of the writer.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The writing device (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// The room's key generation.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// SHA-256 of the payload of the newest roster event (32 bytes).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub roster_hash: ::prost::bytes::Bytes,
+    /// GetAudienceResponse.recovered_ms.
+    #[prost(uint64, tag = "6")]
+    pub recovered_ms: u64,
+    /// SHA-256 over the members' device lists and the readers' keys (32 bytes).
+    #[prost(bytes = "bytes", tag = "7")]
+    pub audience_hash: ::prost::bytes::Bytes,
+}
+/// Payload of a Signed of type "keyring": signed by the writing device. The keyring's id is the payload's SHA-256.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Keyring {
+    /// The terms.
+    #[prost(message, optional, tag = "1")]
+    pub terms: ::core::option::Option<KeyringTerms>,
+    /// Derived from the secret, so that a reader recognises the right one (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub check: ::prost::bytes::Bytes,
+}
+/// The plaintext of a wrap.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WrappedSecret {
+    /// The keyring (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub keyring_id: ::prost::bytes::Bytes,
+    /// The reader's Curve25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub reader_key: ::prost::bytes::Bytes,
+    /// The keyring's secret (32 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub secret: ::prost::bytes::Bytes,
+}
+/// A keyring's secret, encrypted for one reader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wrap {
+    /// The keyring (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub keyring_id: ::prost::bytes::Bytes,
+    /// The reader. For a user who has no device list yet, the device id is the first 16 bytes of the SHA-256 of their
+    /// user key.
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<DeviceName>,
+    /// An Olm pre-key message with a WrappedSecret; at most 512 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub ciphertext: ::prost::bytes::Bytes,
+}
+/// A keyring as nodes keep it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoredKeyring {
+    /// Signed of type "keyring".
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<Signed>,
+    /// Proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<ActorProof>,
+    /// The ciphertexts of the wraps for the caller's device and for the caller's user key, one from each giver.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub wraps: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Requests the audience of a room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetAudienceRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// Height of the first roster event to return.
+    #[prost(uint64, tag = "2")]
+    pub from_height: u64,
+    /// The first epoch whose bump is returned.
+    #[prost(uint64, tag = "3")]
+    pub from_epoch: u64,
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "4")]
+    pub page_token: ::prost::alloc::string::String,
+}
+/// A member with their devices.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AudienceMember {
+    /// The user.
+    #[prost(message, optional, tag = "1")]
+    pub user: ::core::option::Option<User>,
+    /// The user's devices.
+    #[prost(message, optional, tag = "2")]
+    pub devices: ::core::option::Option<GetDeviceListResponse>,
+    /// Devices that may run a client without keyrings, and need letters (16 bytes each).
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub letter_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A page of the audience. The devices are at least as new as the room's state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetAudienceResponse {
+    /// The first page of the requested roster events and bumps; not set on later pages of the audience.
+    #[prost(message, optional, tag = "1")]
+    pub roster: ::core::option::Option<ReadRosterResponse>,
+    /// SHA-256 of the payload of the newest roster event (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub roster_hash: ::prost::bytes::Bytes,
+    /// The room's key generation.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// Log time at which the room's shard was last recovered or restored from a backup; 0 = never.
+    #[prost(uint64, tag = "4")]
+    pub recovered_ms: u64,
+    /// The keyring that the caller's device stored last in this room (32 bytes); empty if there is none.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub keyring_id: ::prost::bytes::Bytes,
+    /// Members in ascending order of handle.
+    #[prost(message, repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<AudienceMember>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "7")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// Stores a keyring.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutKeyringRequest {
+    /// Signed of type "keyring", by the caller's device.
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<Signed>,
+    /// Proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<ActorProof>,
+    /// At most 1,000. Those for devices that are not active are dropped.
+    #[prost(message, repeated, tag = "3")]
+    pub wraps: ::prost::alloc::vec::Vec<Wrap>,
+    /// True if another request follows with more wraps. No message may use the keyring before the last request.
+    #[prost(bool, tag = "4")]
+    pub has_more: bool,
+}
+/// The keyring is stored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutKeyringResponse {}
+/// Requests a keyring.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetKeyringRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// The keyring (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub keyring_id: ::prost::bytes::Bytes,
+    /// The session whose ticket is wanted (32 bytes); empty for none.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub session_id: ::prost::bytes::Bytes,
+}
+/// A keyring.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetKeyringResponse {
+    /// Not set if the room has no such keyring.
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<StoredKeyring>,
+    /// See SealedBody.ticket; empty if there is none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub ticket: ::prost::bytes::Bytes,
+}
+/// Requests a page of keyrings.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyringsRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// Returns only keyrings after this id; empty: from the first on.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub after: ::prost::bytes::Bytes,
+}
+/// A page of keyrings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyringsResponse {
+    /// In ascending order of id; empty after the last one.
+    #[prost(message, repeated, tag = "1")]
+    pub keyrings: ::prost::alloc::vec::Vec<StoredKeyring>,
+}
+/// Adds wraps.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AddWrapsRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// At most 1,000. Those for devices that are not active, and those of keyrings that are gone, are dropped.
+    #[prost(message, repeated, tag = "2")]
+    pub wraps: ::prost::alloc::vec::Vec<Wrap>,
+}
+/// The wraps are stored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddWrapsResponse {}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod keyring_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
+    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+    #[derive(Debug, Clone)]
+    pub struct KeyringServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> KeyringServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> KeyringServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            KeyringServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
+        pub async fn get_audience(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetAudienceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAudienceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/GetAudience",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetAudience"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores a keyring of the caller's device with its wraps. Repeating it is harmless. EPOCH_STALE: the room has changed
+        /// since the audience was read.
+        pub async fn put_keyring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PutKeyringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutKeyringResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/PutKeyring",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "PutKeyring"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns a keyring with the caller's wraps, and the ticket of a session.
+        pub async fn get_keyring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetKeyringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetKeyringResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/GetKeyring",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetKeyring"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
+        /// devices by then, so later keyrings are wrapped for the caller's new devices.
+        pub async fn list_keyrings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyringsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyringsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/ListKeyrings",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "ListKeyrings"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives stored keyrings to more devices of the room's members. It replaces only the caller's own wraps.
+        pub async fn add_wraps(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddWrapsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddWrapsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/AddWraps",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "AddWraps"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod keyring_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with KeyringServiceServer.
+    #[async_trait]
+    pub trait KeyringService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
+        async fn get_audience(
+            &self,
+            request: tonic::Request<super::GetAudienceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAudienceResponse>,
+            tonic::Status,
+        >;
+        /// Stores a keyring of the caller's device with its wraps. Repeating it is harmless. EPOCH_STALE: the room has changed
+        /// since the audience was read.
+        async fn put_keyring(
+            &self,
+            request: tonic::Request<super::PutKeyringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutKeyringResponse>,
+            tonic::Status,
+        >;
+        /// Returns a keyring with the caller's wraps, and the ticket of a session.
+        async fn get_keyring(
+            &self,
+            request: tonic::Request<super::GetKeyringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetKeyringResponse>,
+            tonic::Status,
+        >;
+        /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
+        /// devices by then, so later keyrings are wrapped for the caller's new devices.
+        async fn list_keyrings(
+            &self,
+            request: tonic::Request<super::ListKeyringsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyringsResponse>,
+            tonic::Status,
+        >;
+        /// Gives stored keyrings to more devices of the room's members. It replaces only the caller's own wraps.
+        async fn add_wraps(
+            &self,
+            request: tonic::Request<super::AddWrapsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddWrapsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
+    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+    #[derive(Debug)]
+    pub struct KeyringServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> KeyringServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for KeyringServiceServer<T>
+    where
+        T: KeyringService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.KeyringService/GetAudience" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetAudienceSvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::GetAudienceRequest>
+                    for GetAudienceSvc<T> {
+                        type Response = super::GetAudienceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetAudienceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::get_audience(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetAudienceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.KeyringService/PutKeyring" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutKeyringSvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::PutKeyringRequest>
+                    for PutKeyringSvc<T> {
+                        type Response = super::PutKeyringResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PutKeyringRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::put_keyring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutKeyringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.KeyringService/GetKeyring" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetKeyringSvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::GetKeyringRequest>
+                    for GetKeyringSvc<T> {
+                        type Response = super::GetKeyringResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetKeyringRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::get_keyring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetKeyringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.KeyringService/ListKeyrings" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListKeyringsSvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::ListKeyringsRequest>
+                    for ListKeyringsSvc<T> {
+                        type Response = super::ListKeyringsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListKeyringsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::list_keyrings(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListKeyringsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.KeyringService/AddWraps" => {
+                    #[allow(non_camel_case_types)]
+                    struct AddWrapsSvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::AddWrapsRequest>
+                    for AddWrapsSvc<T> {
+                        type Response = super::AddWrapsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AddWrapsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::add_wraps(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AddWrapsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for KeyringServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.KeyringService";
+    impl<T> tonic::server::NamedService for KeyringServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// A message between the two holders of a token's secret.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Letter {
@@ -10642,819 +11455,6 @@ pub mod backup_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.BackupService";
     impl<T> tonic::server::NamedService for BackupServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Everything that a keyring's secret is derived from, beside the cluster and the writer's device key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyringTerms {
-    /// The room (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub room_id: ::prost::bytes::Bytes,
-    /// Handle of the writer.
-    #[prost(string, tag = "2")]
-    pub user: ::prost::alloc::string::String,
-    /// The writing device (16 bytes).
-    #[prost(bytes = "bytes", tag = "3")]
-    pub device_id: ::prost::bytes::Bytes,
-    /// The room's key generation.
-    #[prost(uint64, tag = "4")]
-    pub epoch: u64,
-    /// SHA-256 of the payload of the newest roster event (32 bytes).
-    #[prost(bytes = "bytes", tag = "5")]
-    pub roster_hash: ::prost::bytes::Bytes,
-    /// GetAudienceResponse.recovered_ms.
-    #[prost(uint64, tag = "6")]
-    pub recovered_ms: u64,
-    /// SHA-256 over the members' device lists and the readers' keys (32 bytes).
-    #[prost(bytes = "bytes", tag = "7")]
-    pub audience_hash: ::prost::bytes::Bytes,
-}
-/// Payload of a Signed of type "keyring": signed by the writing device. The keyring's id is the payload's SHA-256.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Keyring {
-    /// The terms.
-    #[prost(message, optional, tag = "1")]
-    pub terms: ::core::option::Option<KeyringTerms>,
-    /// Derived from the secret, so that a reader recognises the right one (32 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub check: ::prost::bytes::Bytes,
-}
-/// The plaintext of a wrap.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WrappedSecret {
-    /// The keyring (32 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub keyring_id: ::prost::bytes::Bytes,
-    /// The reader's Curve25519 key (32 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub reader_key: ::prost::bytes::Bytes,
-    /// The keyring's secret (32 bytes).
-    #[prost(bytes = "bytes", tag = "3")]
-    pub secret: ::prost::bytes::Bytes,
-}
-/// A keyring's secret, encrypted for one reader.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Wrap {
-    /// The keyring (32 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub keyring_id: ::prost::bytes::Bytes,
-    /// The reader. For a user who has no device list yet, the device id is the first 16 bytes of the SHA-256 of their
-    /// user key.
-    #[prost(message, optional, tag = "2")]
-    pub to: ::core::option::Option<DeviceName>,
-    /// An Olm pre-key message with a WrappedSecret; at most 512 bytes.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub ciphertext: ::prost::bytes::Bytes,
-}
-/// A keyring as nodes keep it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StoredKeyring {
-    /// Signed of type "keyring".
-    #[prost(message, optional, tag = "1")]
-    pub keyring: ::core::option::Option<Signed>,
-    /// Proof that the signing device belongs to its user.
-    #[prost(message, optional, tag = "2")]
-    pub actor: ::core::option::Option<ActorProof>,
-    /// The ciphertexts of the wraps for the caller's device and for the caller's user key, one from each giver.
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub wraps: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-}
-/// Requests the audience of a room.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetAudienceRequest {
-    /// The room.
-    #[prost(message, optional, tag = "1")]
-    pub room: ::core::option::Option<RoomRef>,
-    /// Height of the first roster event to return.
-    #[prost(uint64, tag = "2")]
-    pub from_height: u64,
-    /// The first epoch whose bump is returned.
-    #[prost(uint64, tag = "3")]
-    pub from_epoch: u64,
-    /// From the previous page; empty for the first.
-    #[prost(string, tag = "4")]
-    pub page_token: ::prost::alloc::string::String,
-}
-/// A member with their devices.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AudienceMember {
-    /// The user.
-    #[prost(message, optional, tag = "1")]
-    pub user: ::core::option::Option<User>,
-    /// The user's devices.
-    #[prost(message, optional, tag = "2")]
-    pub devices: ::core::option::Option<GetDeviceListResponse>,
-    /// Devices that may run a client without keyrings, and need letters (16 bytes each).
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub letter_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-}
-/// A page of the audience. The devices are at least as new as the room's state.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetAudienceResponse {
-    /// The first page of the requested roster events and bumps; not set on later pages of the audience.
-    #[prost(message, optional, tag = "1")]
-    pub roster: ::core::option::Option<ReadRosterResponse>,
-    /// SHA-256 of the payload of the newest roster event (32 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub roster_hash: ::prost::bytes::Bytes,
-    /// The room's key generation.
-    #[prost(uint64, tag = "3")]
-    pub epoch: u64,
-    /// Log time at which the room's shard was last recovered or restored from a backup; 0 = never.
-    #[prost(uint64, tag = "4")]
-    pub recovered_ms: u64,
-    /// The keyring that the caller's device stored last in this room (32 bytes); empty if there is none.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub keyring_id: ::prost::bytes::Bytes,
-    /// Members in ascending order of handle.
-    #[prost(message, repeated, tag = "6")]
-    pub members: ::prost::alloc::vec::Vec<AudienceMember>,
-    /// For the next page; empty after the last.
-    #[prost(string, tag = "7")]
-    pub next_page_token: ::prost::alloc::string::String,
-}
-/// Stores a keyring.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PutKeyringRequest {
-    /// Signed of type "keyring", by the caller's device.
-    #[prost(message, optional, tag = "1")]
-    pub keyring: ::core::option::Option<Signed>,
-    /// Proof that the signing device belongs to its user.
-    #[prost(message, optional, tag = "2")]
-    pub actor: ::core::option::Option<ActorProof>,
-    /// At most 1,000. Those for devices that are not active are dropped.
-    #[prost(message, repeated, tag = "3")]
-    pub wraps: ::prost::alloc::vec::Vec<Wrap>,
-    /// True if another request follows with more wraps. No message may use the keyring before the last request.
-    #[prost(bool, tag = "4")]
-    pub has_more: bool,
-}
-/// The keyring is stored.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutKeyringResponse {}
-/// Requests a keyring.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetKeyringRequest {
-    /// The room.
-    #[prost(message, optional, tag = "1")]
-    pub room: ::core::option::Option<RoomRef>,
-    /// The keyring (32 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub keyring_id: ::prost::bytes::Bytes,
-    /// The session whose ticket is wanted (32 bytes); empty for none.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub session_id: ::prost::bytes::Bytes,
-}
-/// A keyring.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetKeyringResponse {
-    /// Not set if the room has no such keyring.
-    #[prost(message, optional, tag = "1")]
-    pub keyring: ::core::option::Option<StoredKeyring>,
-    /// See SealedBody.ticket; empty if there is none.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub ticket: ::prost::bytes::Bytes,
-}
-/// Requests a page of keyrings.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeyringsRequest {
-    /// The room.
-    #[prost(message, optional, tag = "1")]
-    pub room: ::core::option::Option<RoomRef>,
-    /// Returns only keyrings after this id; empty: from the first on.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub after: ::prost::bytes::Bytes,
-}
-/// A page of keyrings.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListKeyringsResponse {
-    /// In ascending order of id; empty after the last one.
-    #[prost(message, repeated, tag = "1")]
-    pub keyrings: ::prost::alloc::vec::Vec<StoredKeyring>,
-}
-/// Adds wraps.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AddWrapsRequest {
-    /// The room.
-    #[prost(message, optional, tag = "1")]
-    pub room: ::core::option::Option<RoomRef>,
-    /// At most 1,000. Those for devices that are not active, and those of keyrings that are gone, are dropped.
-    #[prost(message, repeated, tag = "2")]
-    pub wraps: ::prost::alloc::vec::Vec<Wrap>,
-}
-/// The wraps are stored.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddWrapsResponse {}
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod keyring_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
-    #[derive(Debug, Clone)]
-    pub struct KeyringServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> KeyringServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> KeyringServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            KeyringServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
-        pub async fn get_audience(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetAudienceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetAudienceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.KeyringService/GetAudience",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetAudience"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Stores a keyring of the caller's device with its wraps. Repeating it is harmless. EPOCH_STALE: the room has changed
-        /// since the audience was read.
-        pub async fn put_keyring(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PutKeyringRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutKeyringResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.KeyringService/PutKeyring",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.KeyringService", "PutKeyring"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns a keyring with the caller's wraps, and the ticket of a session.
-        pub async fn get_keyring(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetKeyringRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetKeyringResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.KeyringService/GetKeyring",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetKeyring"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
-        /// devices by then, so later keyrings are wrapped for the caller's new devices.
-        pub async fn list_keyrings(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListKeyringsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyringsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.KeyringService/ListKeyrings",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.KeyringService", "ListKeyrings"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Gives stored keyrings to more devices of the room's members. It replaces only the caller's own wraps.
-        pub async fn add_wraps(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddWrapsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddWrapsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.KeyringService/AddWraps",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.KeyringService", "AddWraps"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod keyring_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with KeyringServiceServer.
-    #[async_trait]
-    pub trait KeyringService: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
-        async fn get_audience(
-            &self,
-            request: tonic::Request<super::GetAudienceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetAudienceResponse>,
-            tonic::Status,
-        >;
-        /// Stores a keyring of the caller's device with its wraps. Repeating it is harmless. EPOCH_STALE: the room has changed
-        /// since the audience was read.
-        async fn put_keyring(
-            &self,
-            request: tonic::Request<super::PutKeyringRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutKeyringResponse>,
-            tonic::Status,
-        >;
-        /// Returns a keyring with the caller's wraps, and the ticket of a session.
-        async fn get_keyring(
-            &self,
-            request: tonic::Request<super::GetKeyringRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetKeyringResponse>,
-            tonic::Status,
-        >;
-        /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
-        /// devices by then, so later keyrings are wrapped for the caller's new devices.
-        async fn list_keyrings(
-            &self,
-            request: tonic::Request<super::ListKeyringsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyringsResponse>,
-            tonic::Status,
-        >;
-        /// Gives stored keyrings to more devices of the room's members. It replaces only the caller's own wraps.
-        async fn add_wraps(
-            &self,
-            request: tonic::Request<super::AddWrapsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddWrapsResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
-    #[derive(Debug)]
-    pub struct KeyringServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> KeyringServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for KeyringServiceServer<T>
-    where
-        T: KeyringService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/unibus.v1.KeyringService/GetAudience" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetAudienceSvc<T: KeyringService>(pub Arc<T>);
-                    impl<
-                        T: KeyringService,
-                    > tonic::server::UnaryService<super::GetAudienceRequest>
-                    for GetAudienceSvc<T> {
-                        type Response = super::GetAudienceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetAudienceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as KeyringService>::get_audience(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetAudienceSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.KeyringService/PutKeyring" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutKeyringSvc<T: KeyringService>(pub Arc<T>);
-                    impl<
-                        T: KeyringService,
-                    > tonic::server::UnaryService<super::PutKeyringRequest>
-                    for PutKeyringSvc<T> {
-                        type Response = super::PutKeyringResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutKeyringRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as KeyringService>::put_keyring(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutKeyringSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.KeyringService/GetKeyring" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetKeyringSvc<T: KeyringService>(pub Arc<T>);
-                    impl<
-                        T: KeyringService,
-                    > tonic::server::UnaryService<super::GetKeyringRequest>
-                    for GetKeyringSvc<T> {
-                        type Response = super::GetKeyringResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetKeyringRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as KeyringService>::get_keyring(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetKeyringSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.KeyringService/ListKeyrings" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListKeyringsSvc<T: KeyringService>(pub Arc<T>);
-                    impl<
-                        T: KeyringService,
-                    > tonic::server::UnaryService<super::ListKeyringsRequest>
-                    for ListKeyringsSvc<T> {
-                        type Response = super::ListKeyringsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListKeyringsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as KeyringService>::list_keyrings(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListKeyringsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.KeyringService/AddWraps" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddWrapsSvc<T: KeyringService>(pub Arc<T>);
-                    impl<
-                        T: KeyringService,
-                    > tonic::server::UnaryService<super::AddWrapsRequest>
-                    for AddWrapsSvc<T> {
-                        type Response = super::AddWrapsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddWrapsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as KeyringService>::add_wraps(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddWrapsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for KeyringServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "unibus.v1.KeyringService";
-    impl<T> tonic::server::NamedService for KeyringServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

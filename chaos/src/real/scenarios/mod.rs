@@ -9,6 +9,7 @@ pub mod full;
 pub mod older;
 pub mod reads;
 pub mod rot;
+pub mod short_lived;
 
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use full::FullConfig;
 use older::OlderConfig;
 use reads::ReadsConfig;
 use rot::RotConfig;
+use short_lived::ShortLivedConfig;
 
 /// Scripted scenarios with real nodes.
 #[derive(Subcommand, Clone, Debug)]
@@ -51,6 +53,8 @@ pub enum Real {
     Older(Older),
     /// The leader of meta is paused until another one has answered a write, and is read from as soon as it is resumed.
     Reads(Reads),
+    /// Many publishers without a disk send one encrypted message each; keys and memory must not grow with them.
+    ShortLived(ShortLived),
 }
 
 /// Arguments of `away`.
@@ -116,6 +120,24 @@ impl Canary {
     /// The configuration of the scenario.
     pub fn config(&self) -> CanaryConfig {
         CanaryConfig { seed: self.seed, messages: self.messages, floor: self.nodes.floor() }
+    }
+}
+
+/// Arguments of `short-lived`.
+#[derive(Args, Clone, Debug)]
+pub struct ShortLived {
+    /// Number of publishers.
+    #[arg(long, default_value_t = 100_000)]
+    pub publishers: u64,
+    /// Settings of the nodes.
+    #[command(flatten)]
+    pub nodes: Nodes,
+}
+
+impl ShortLived {
+    /// The configuration of the scenario.
+    pub fn config(&self) -> ShortLivedConfig {
+        ShortLivedConfig { publishers: self.publishers, floor: self.nodes.floor() }
     }
 }
 

@@ -31,6 +31,7 @@
 //!   `keys-set-back`
 
 mod figures;
+mod keyrings;
 mod letters;
 mod live;
 mod schedules;

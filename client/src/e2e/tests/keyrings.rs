@@ -1,0 +1,133 @@
+//! Keyrings, wraps and tickets, without nodes.
+
+use bytes::Bytes;
+use unibus_proto::files::Identity;
+use unibus_proto::id::Handle;
+use unibus_proto::signed::stand_in_device;
+use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
+
+use super::{CLUSTER, NOW, ROOM, Scene, identity};
+use crate::TokioPlatform;
+use crate::e2e::Refusal;
+use crate::e2e::keyring::{Giver, Keyring, Locked, Reader};
+use crate::e2e::olm::Olm;
+use crate::e2e::outbound::OutboundSession;
+use crate::e2e::store::KeyStore;
+use crate::e2e::trust::Devices;
+
+fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
+    let roster = scene.roster();
+    KeyringTerms {
+        room_id: ROOM.to_bytes(),
+        user: writer.handle.to_string(),
+        device_id: writer.device_id().to_bytes(),
+        epoch: roster.epoch(),
+        roster_hash: roster.head(),
+        recovered_ms: 0,
+        audience_hash: vec![1; 32].into(),
+    }
+}
+
+fn keyring(scene: &Scene, writer: &Identity) -> Keyring {
+    Keyring::derive(writer, CLUSTER, terms(scene, writer)).expect("a device of this cluster")
+}
+
+fn device_of(person: &Identity) -> Reader {
+    Reader { user: person.handle.clone(), device: person.device_id(), key: person.curve25519_key(), expires_ms: 0 }
+}
+
+fn wrap(keyring: &Keyring, reader: &Reader) -> Bytes {
+    Giver::new(&identity("alice")).wrap(keyring, reader).expect("a usable key").ciphertext
+}
+
+/// Returns whether a person finds the keyring's secret with these wraps.
+fn opens(keyring: &Keyring, person: &Identity, wraps: &[Bytes]) -> bool {
+    let Locked { signed, actor, .. } = &keyring.locked;
+    let stored = StoredKeyring { keyring: Some(signed.clone()), actor: Some(actor.clone()), wraps: Vec::new() };
+    let locked = Locked::verify(CLUSTER, &stored).expect("its writer signed it");
+    locked.secret(person, CLUSTER, wraps).is_some_and(|secret| secret == keyring.secret)
+}
+
+#[test]
+fn replicas_derive_the_same_keyring_and_other_terms_another() {
+    let scene = Scene::new();
+    let alice = scene.alice();
+    let first = keyring(&scene, alice);
+    assert_eq!(keyring(&scene, alice).id(), first.id());
+    assert!(opens(&first, alice, &[]), "the writer needs no wrap");
+
+    let same = || terms(&scene, alice);
+    for other in [
+        KeyringTerms { epoch: 9, ..same() },
+        KeyringTerms { recovered_ms: NOW, ..same() },
+        KeyringTerms { audience_hash: vec![2; 32].into(), ..same() },
+    ] {
+        assert!(Keyring::derive(alice, CLUSTER, other).expect("hers").secret != first.secret);
+    }
+}
+
+#[test]
+fn a_wrap_opens_any_number_of_times_for_its_reader_alone() {
+    let scene = Scene::new();
+    let bob = identity("bob");
+    let hers = keyring(&scene, scene.alice());
+    let good = wrap(&hers, &device_of(&bob));
+    let of_another_keyring = wrap(&keyring(&scene, &bob), &device_of(&bob));
+
+    for _ in 0..3 {
+        assert!(opens(&hers, &bob, &["garbage".into(), of_another_keyring.clone(), good.clone()]));
+    }
+    assert!(!opens(&hers, &bob, &["garbage".into(), of_another_keyring]));
+    assert!(!opens(&hers, &identity("carol"), &[good]));
+    assert!(Giver::new(&bob).wrap(&hers, &Reader { key: [0; 32], ..device_of(&bob) }).is_none(), "a key of low order");
+}
+
+#[test]
+fn a_user_without_devices_reads_with_the_user_key() {
+    let scene = Scene::new();
+    let bob = identity("bob");
+    let user_key = bob.user_key.as_bytes();
+    let handle: Handle = bob.handle.clone();
+    let readers = Devices::none(handle, unibus_proto::signed::sha256(user_key)).readers(user_key).expect("his key");
+    assert_eq!(readers.iter().map(|reader| reader.device).collect::<Vec<_>>(), [stand_in_device(user_key)]);
+
+    let hers = keyring(&scene, scene.alice());
+    let wraps = [wrap(&hers, &readers[0])];
+    let laptop = bob.add_device(CLUSTER, NOW, |bytes| bytes.fill(9), |_| ()).expect("he has the user key");
+    assert!(opens(&hers, &bob, &wraps));
+    assert!(!opens(&hers, &laptop, &wraps), "it lacks the user key");
+}
+
+#[tokio::test]
+async fn a_wrap_does_not_open_as_a_letter() {
+    let scene = Scene::new();
+    let bob = identity("bob");
+    let ciphertext = wrap(&keyring(&scene, scene.alice()), &device_of(&bob));
+    let mail = Mail { from: Some(scene.author()), kind: 0, ciphertext, ..Mail::default() };
+
+    let store = KeyStore::in_memory().of(&bob, CLUSTER);
+    let platform = TokioPlatform::without_tls();
+    let opened = store.change(&platform, |records| Olm::load(records, &bob)?.open(records, &bob, CLUSTER, &mail)).await;
+    assert_eq!(opened, Ok(None));
+}
+
+#[test]
+fn a_ticket_opens_only_for_the_session_that_its_writer_certified() {
+    let scene = Scene::new();
+    let hers = keyring(&scene, scene.alice());
+    let open = |session: &OutboundSession, id: &[u8]| {
+        hers.session(CLUSTER, id, &hers.ticket(&session.id(), &session.key(), [1; 24])).map(drop)
+    };
+    assert_eq!(open(&scene.sealing, &scene.sealing.id()), Ok(()));
+    assert_eq!(open(&scene.sealing, &[7; 32]), Err(Refusal::BadCert));
+
+    // Every reader has the keyring, and could seal these.
+    let roster = scene.roster();
+    let bobs = OutboundSession::new(&identity("bob"), CLUSTER, ROOM, &roster, NOW);
+    let of_later_epoch = OutboundSession::under(scene.alice(), CLUSTER, ROOM, (9, roster.head()), NOW);
+    let of_other_roster =
+        OutboundSession::under(scene.alice(), CLUSTER, ROOM, (roster.epoch(), vec![3; 32].into()), NOW);
+    for session in [bobs, of_later_epoch, of_other_roster] {
+        assert_eq!(open(&session, &session.id()), Err(Refusal::BadCert));
+    }
+}
