@@ -119,3 +119,47 @@ fn a_key_backup_is_updated_once_it_exists() {
 
     assert_eq!(json(&node, "key backup update")["missing"], 0);
 }
+
+#[test]
+fn an_export_keeps_the_rules_of_the_file_that_it_replaces() {
+    let node = Node::start();
+    node.ok("trust export --encrypted team.* --out my.trust");
+
+    node.ok("trust export --out my.trust");
+
+    assert!(node.shell("cat my.trust").out.contains(r#""filter": "team.*""#));
+}
+
+#[test]
+fn a_service_learns_only_of_its_own_rooms() {
+    let node = Node::start();
+    node.ok("room create team.notes && u room create board.minutes && u pub board.minutes secret");
+
+    node.ok("service new notes --room team.notes");
+
+    let trust = node.shell("UNIBUS_CREDENTIALS_FILE=notes.credentials u trust export").out;
+    assert!(trust.contains("team.notes") && !trust.contains("board.minutes"), "{trust}");
+}
+
+#[test]
+fn an_extract_keeps_the_kind_of_keys_and_is_readable_for_its_new_members() {
+    let node = Node::start();
+    node.ok("room create team.old && u pub team.old kept && u room create team.fs --forward-secret && u pub team.fs x");
+    node.ok("backup create saved && u service new notes");
+
+    node.ok("backup extract saved team.old --as team.notes && u backup extract saved team.fs --as team.fs2");
+    node.ok("room member add team.notes notes");
+
+    assert_eq!(node.shell(&format!("UNIBUS_CREDENTIALS_FILE=notes.credentials u {READ}")).out, "kept");
+    assert_eq!(json(&node, "room info team.fs2")["keyrings"], false);
+}
+
+#[test]
+fn sharing_with_somebody_who_is_no_member_is_an_error() {
+    let node = Node::start();
+    node.ok("room create team.notes && u pub team.notes secret");
+
+    let said = node.shell("u room member share team.notes nobody");
+
+    assert!(said.code != Some(0) && said.err.contains("not a member"), "{said:?}");
+}

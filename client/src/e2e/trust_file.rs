@@ -17,7 +17,9 @@ const FORMAT: &str = "unibus.trust.v1";
 /// The advice of every error that contradicts a trust file.
 pub(super) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
     out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
-    change, move the trust file away and make a new one with: unibusctl trust export";
+    change, move the trust file away and make a new one with: unibusctl trust export. If the pins are part of a \
+    credentials bundle, set UNIBUS_TRUST='{\"format\":\"unibus.trust.v1\"}' for that command, and give the service the \
+    new file as UNIBUS_TRUST_FILE";
 
 /// The content of a trust file: encrypted rooms and their members as a device has seen them, and subjects that must be
 /// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
@@ -91,6 +93,11 @@ impl PinnedRoom {
         }
     }
 
+    /// The room's subject.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
     /// The room's id.
     pub fn id(&self) -> RoomId {
         RoomId(self.id)
@@ -156,6 +163,15 @@ impl Trust {
     pub fn require_encryption(&mut self, filter: SubjectFilter, creators: Vec<[u8; 32]>) {
         self.rules.retain(|(known, _)| *known != filter);
         self.rules.push((filter, creators.into_iter().map(Hash).collect()));
+    }
+
+    /// Adds the rules of an earlier trust file, except for filters that have a rule here.
+    pub fn keep_rules_of(&mut self, earlier: Self) {
+        for rule in earlier.rules {
+            if self.rules.iter().all(|(filter, _)| *filter != rule.0) {
+                self.rules.push(rule);
+            }
+        }
     }
 
     /// A trust file for a cluster, with the rules of this one and no pins.

@@ -72,7 +72,7 @@ async fn play(each: u64, stage: &Stage, report: &mut ShortLivedReport) -> Result
     for number in 0..USERS {
         let writer = join(stage, &format!("writer{number}")).await?;
         let handle = &writer.client().identity().handle;
-        reader.add_member(ROOM, handle.as_str(), RoomRole::Member).await.map_err(failed)?;
+        reader.add_member(ROOM, handle.as_str(), RoomRole::Member).await.map_err(failed)?.history.map_err(failed)?;
         writers.push(writer);
     }
 

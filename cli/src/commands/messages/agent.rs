@@ -67,7 +67,7 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
     let trust_file = match trust_path(&path) {
         // An earlier run has written it.
         earlier if earlier.exists() => Some(earlier.display().to_string()),
-        _ => trust::write_beside(&path, trust::of_new_user(client, agent).await, out),
+        _ => trust::write_beside(&path, trust::of_new_user(client, agent, Vec::new()).await, out),
     };
     let file = path.display().to_string();
     let value = || {

@@ -164,7 +164,8 @@ async fn join(
     }
 
     if bundle.trust.is_none() {
-        bundle.trust = Some(trust::of_new_user(client, service).await?.to_text());
+        let rooms = args.rooms.iter().map(|room| room.subject.clone()).collect();
+        bundle.trust = Some(trust::of_new_user(client, service, rooms).await?.to_text());
         if let Some(path) = file {
             bundle.replace(path).map_err(|error| Failure::local(error.to_string()))?;
         }
@@ -211,14 +212,26 @@ fn report(
             "credentials": file.is_none().then_some(&**line),
         })
     };
-    out.either("service", value, || file.clone().unwrap_or_else(|| line.to_string()))?;
+    out.either("service", value, || file.clone().unwrap_or_else(|| line.to_string())).inspect_err(|_| {
+        if file.is_none() {
+            out.talk(format!(
+                "warning: the service {name} was created, but its bundle could not be printed and is lost; run `unibusctl \
+                 user revoke {name}`, and create a service with another name"
+            ));
+        }
+    })?;
 
     out.hint(match user_existed {
         true => format!("the service {name} exists already, and keeps its keys"),
         false => format!("created the service {name}"),
     });
-    for (subject, role) in rooms() {
+    for ((subject, role), wanted) in rooms().zip(args.rooms.iter().map(|room| role_name(room.role))) {
         out.hint(format!("its role in {subject} is {role}"));
+        if role != wanted {
+            out.talk(format!(
+                "warning: an existing role is not changed; run: unibusctl room member role {subject} {name} {wanted}"
+            ));
+        }
     }
     out.hint(match &file {
         Some(file) => format!(

@@ -10,6 +10,7 @@ use unibus_client::{Client, Unibus};
 use unibus_proto::files::trust_path;
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
 
 use crate::args::{Global, TrustCommand, TrustExportArgs};
 use crate::exit::{Failure, Result};
@@ -26,11 +27,10 @@ pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result
 }
 
 async fn export(args: &TrustExportArgs, client: Client, out: Output) -> Result<()> {
-    if let Some(path) = &args.out {
-        check_replaceable(path)?;
-    }
+    let replaced = args.out.as_deref().map(replaced_by_export).transpose()?.unwrap_or_default();
     let sealer = sealer(client.clone())?;
     let mut trust = sealer.export_trust().await.during(STEP)?;
+    trust.keep_rules_of(replaced);
     let mut creators = Vec::new();
     for user in &args.creator {
         // The key that this device knows counts, whatever a node says now.
@@ -55,9 +55,13 @@ async fn export(args: &TrustExportArgs, client: Client, out: Output) -> Result<(
 /// The trust of a user whom `creator` has just added, as the client `user` of that user.
 ///
 /// The new user's rooms are checked against the pins of `creator`, so that a node cannot use the first contact of the
-/// new identity to show it other rooms.
-pub async fn of_new_user(creator: &Client, user: Client) -> Result<Trust> {
-    let known = sealer(creator.clone())?.export_trust().await.during(STEP)?;
+/// new identity to show it other rooms. `rooms` are those that the user is known to have, whatever nodes list.
+pub async fn of_new_user(creator: &Client, user: Client, mut rooms: Vec<Subject>) -> Result<Trust> {
+    let listed = user.list_rooms(None).await.during(STEP)?;
+    rooms.extend(listed.iter().filter_map(|room| room.subject.parse().ok()));
+    rooms.sort();
+    rooms.dedup();
+    let known = sealer(creator.clone())?.export_trust_of(&rooms).await.during(STEP)?;
     Unibus::from_client(user).keys_in_memory().trusting(known).keys().export_trust().await.during(STEP)
 }
 
@@ -81,12 +85,16 @@ pub fn write_beside(identity: &Path, trust: Result<Trust>, out: Output) -> Optio
     None
 }
 
-/// Refuses to replace anything but a trust file, such as an identity file whose name was completed by mistake.
-fn check_replaceable(path: &Path) -> Result<()> {
+/// The trust file that an export replaces. Refuses any other file, such as an identity file whose name was completed by
+/// mistake.
+fn replaced_by_export(path: &Path) -> Result<Trust> {
     let why = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Ok(text) if text.is_empty() || Trust::parse(&text).is_ok() => return Ok(()),
-        Ok(_) => "the file exists and is not a trust file".into(),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Trust::default()),
+        Ok(text) if text.is_empty() => return Ok(Trust::default()),
+        Ok(text) => match Trust::parse(&text) {
+            Ok(trust) => return Ok(trust),
+            Err(_) => "the file exists and is not a trust file".into(),
+        },
         Err(error) => error.to_string(),
     };
     Err(Failure::local(format!("{STEP}: {}: {why}", path.display()))

@@ -73,7 +73,10 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
         UserCommand::Reinstate { handle } => {
             let answer = client.reinstate_user(handle).await.during(format!("reinstate user {handle}"))?;
             let what = format!("{handle} may sign in again");
-            changed(&answer.user.unwrap_or_default(), &answer.missing, &what, "unibusctl user list", out)
+            let next = format!(
+                "to let {handle} read what was published in an encrypted room meanwhile: unibusctl room member share SUBJECT {handle}"
+            );
+            changed(&answer.user.unwrap_or_default(), &answer.missing, &what, &next, out)
         }
         _ => Ok(Exit::Done.number()),
     }

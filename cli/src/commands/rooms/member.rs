@@ -28,7 +28,7 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
             Ok(())
         }
         MemberCommand::Share { subject, user, earlier_key } => {
-            let given = bus(client)?.keys().share_with_member(subject, user, *earlier_key).await;
+            let given = bus(client.clone())?.keys().share_with_member(subject, user, *earlier_key).await;
             let given = given.during(sharing(subject, user))?.ok_or_else(|| {
                 Failure::of_code(
                     ErrorCode::Forbidden,
@@ -50,7 +50,15 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
                 },
                 || format!("{user}\t{}", given.keys),
             )?;
-            out.hint(describe_given(&given, subject, user));
+            let room = client.room(subject).await.during(sharing(subject, user))?;
+            out.hint(match room.policy.is_some_and(|policy| policy.share_history) {
+                true => describe_given(&given, subject, user),
+                false => format!(
+                    "shared {} of the time in which {user} was a member. The room does not share its earlier history \
+                     (--share-history is off), and keys that travelled only in letters cannot be shared",
+                    count(given.keys as u64, "keyring")
+                ),
+            });
             Ok(())
         }
         MemberCommand::Role { subject, user, role } => {

@@ -152,7 +152,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn begin_backup(&self) -> Result<RecoveryKey, Error> {
         let identity = self.client.identity();
         let signer = self.client.user_signer()?;
-        self.store().await?.check_lasting()?;
+        self.check_store_for_backup().await?;
         let version = self.signed_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
         let platform = &self.client.core.platform;
         let key = RecoveryKey::generate(platform);
@@ -160,6 +160,18 @@ impl<P: Platform> Sealer<P> {
         self.client.begin_backup(Signed::sign(self.client.cluster_id(), &backup, &[signer])).await?;
         self.join_backup(version, &key).await?;
         Ok(key)
+    }
+
+    /// Fails without a lasting store, which keeps the recovery key and the restored keys.
+    async fn check_store_for_backup(&self) -> Result<(), Error> {
+        self.store().await?.check_lasting().map_err(|error| match error.code {
+            ErrorCode::Invalid => Error::new(
+                ErrorCode::Invalid,
+                "this program keeps its keys only in memory, but a key backup needs a lasting key store; set \
+                 UNIBUS_KEY_STORE to a writable directory",
+            ),
+            _ => error,
+        })
     }
 
     /// Makes this device add its keys to the backup from now on.
@@ -290,7 +302,7 @@ impl<P: Platform> Sealer<P> {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        self.store().await?.check_lasting()?;
+        self.check_store_for_backup().await?;
         let mut restored = Restored { of_earlier_key, ..Restored::default() };
         while let Some(last) = answer.page.last().map(|key| key.session_id.clone()) {
             self.change(|records| {

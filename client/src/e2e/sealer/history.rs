@@ -102,6 +102,13 @@ impl<P: Platform> Sealer<P> {
             return Ok(None);
         }
 
+        if has_keyrings && earlier_key.is_some() && roster.members().iter().all(|(member, _)| member != user) {
+            let message = format!(
+                "{user} is not a member of room {subject}; to add them, run: unibusctl room member add {subject} {user}"
+            );
+            return Err(Error::new(ErrorCode::UserNotFound, message));
+        }
+
         let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
         let keeps_sessions = self.is_lasting().await? && self.read(|records| has_sessions(records, room)).await?;
         if shares && (!roster.uses_keyrings() || keeps_sessions) {
@@ -109,6 +116,14 @@ impl<P: Platform> Sealer<P> {
         }
         if has_keyrings {
             let (keyrings, readers) = self.give_to_member(&mut state, room, user, earlier_key == Some(true)).await?;
+            if readers == 0 && earlier_key.is_some() {
+                let message = format!(
+                    "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, or has a new \
+                     user key. After `user rekey`, verify the new key with `unibusctl device verify`, remove the member, and \
+                     add them again"
+                );
+                return Err(Error::new(ErrorCode::Forbidden, message));
+            }
             given.keys += keyrings;
             given.devices = given.devices.max(if keyrings > 0 { readers } else { 0 });
         }

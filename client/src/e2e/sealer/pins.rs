@@ -168,9 +168,27 @@ impl<P: Platform> Sealer<P> {
     /// them now. It keeps the rules of this sealer's own trust file.
     pub async fn export_trust(&self) -> Result<Trust, Error> {
         let rooms = self.client.list_rooms(None).await?;
+        self.export(&rooms, |_| true).await
+    }
+
+    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn of
+    /// the others.
+    pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
+        let mut rooms = Vec::new();
+        for subject in subjects {
+            match self.client.room(subject).await {
+                Err(error) if error.code == ErrorCode::RoomNotFound => {}
+                room => rooms.push(Room { subject: subject.to_string(), ..room? }),
+            }
+        }
+        self.export(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
+    }
+
+    /// Pins the encrypted ones among `rooms`, and keeps the known pins of the subjects that are `is_wanted`.
+    async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.renewed(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
-        for room in &rooms {
+        for room in rooms {
             let Some((id, state)) = self.listed_room(room).await? else { continue };
             trust.pin_room(id, &state.rosters[&id]);
             for (user, fingerprint) in state.rosters[&id].members() {
@@ -181,7 +199,8 @@ impl<P: Platform> Sealer<P> {
         // A node must not get rid of a pin by leaving its room out of the listing.
         let stored = self.read(stored_pins).await?;
         for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
-            if !trust.has_subject_of(&pin) && !self.is_removed(&mut State::default(), pin.id()).await? {
+            let is_missing = is_wanted(pin.subject()) && !trust.has_subject_of(&pin);
+            if is_missing && !self.is_removed(&mut State::default(), pin.id()).await? {
                 trust.insert(pin);
             }
         }

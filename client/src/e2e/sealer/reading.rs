@@ -234,10 +234,21 @@ impl<P: Platform> Sealer<P> {
         let Some(Entry::Message(stored)) = stored.and_then(|delivery| delivery.entry) else {
             return Ok("The message is no longer stored".into());
         };
-        if SealedBody::decode(stored.body).is_ok_and(|sealed| !sealed.keyring_id.is_empty()) {
+        let members = self.client.members(message.room_id).await?;
+        let since = members.iter().find(|member| member.user == own.handle.as_str()).map_or(0, |it| it.since_sequence);
+        let has_keyring = SealedBody::decode(stored.body).is_ok_and(|sealed| !sealed.keyring_id.is_empty());
+        if has_keyring && message.sequence.0 < since {
+            return Ok(format!(
+                "The message was published before {} became a member at sequence {since}. If the room shares its history, ask \
+                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come; to make a consumer \
+                 skip these messages, run: unibusctl consumer reset {subject} NAME --to {since}",
+                own.handle
+            ));
+        }
+        if has_keyring {
             return Ok(format!(
                 "This device has not been given the keyring of {user} (device {device}). The message was probably published \
-                 before you were a member, or before this device was added. If another device of {} can read it, run \
+                 before this device was added, or while your user was revoked. If another device of {} can read it, run \
                  there: unibusctl key share {}. If none can, although you were a member, ask a member who can read it to \
                  run: unibusctl room member share {subject} {0}",
                 own.handle,

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use prost::Message as _;
 use serde_json::json;
 use unibus_client::e2e::{AckFuture, Opened};
-use unibus_client::{Client, Error, Importer, Reader, Received, Unibus};
+use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, ProducerId};
 use unibus_proto::position::Sequence;
@@ -56,7 +56,12 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         check_keys(&client, &saved).await.map_err(|failure| failure.during(&step))?;
     }
 
-    create(&client, new, RoomPolicy { encrypt: policy.encrypt, persist: true, ..RoomPolicy::default() }).await?;
+    // The copy has no members yet, and is of no use to them unless it shares its history.
+    let encrypt = policy.encrypt;
+    let settings =
+        RoomSettings::new(RoomPolicy { encrypt, persist: true, share_history: encrypt, ..RoomPolicy::default() });
+    let is_forward_secret = encrypt && !saved.row.keyrings;
+    create(&client, new, if is_forward_secret { settings.keyrings(false) } else { settings }).await?;
     let importer = open_importer(&client, new, &format!("extract {} {}", saved.id, saved.row.floor)).await?;
     let known = importer.published_before();
     if known == 0
@@ -99,8 +104,9 @@ fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
 }
 
 /// Creates the new room, or takes the one that an earlier run has created.
-async fn create(client: &Client, new: &Subject, policy: RoomPolicy) -> Result<()> {
-    match client.create_room(new, policy).await {
+async fn create(client: &Client, new: &Subject, settings: RoomSettings) -> Result<()> {
+    let policy = settings.policy;
+    match client.create_room_with(new, settings).await {
         Err(error) if error.code == ErrorCode::AlreadyExists => {}
         created => return created.map(drop).during(format!("create room {new}")),
     }
