@@ -112,7 +112,7 @@ impl Rooms {
             client: self.bus.client().clone(),
             id,
             patience: self.patience,
-            reader: self.bus.reader().during(&step)?,
+            reader: self.bus.reader(),
             writers: Mutex::default(),
             workers: Mutex::default(),
             keys: self.keys.clone(),

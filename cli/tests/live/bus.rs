@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Barrier;
-use unibus_client::e2e::Refusal;
+use unibus_client::e2e::{Refusal, Trust};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::{RoomPolicy, RoomRetention, RoomRole};
-use unibus_client::{Entry, ErrorCode, Page, ResumePoint, Start, Unibus};
+use unibus_client::{Entry, ErrorCode, Item, Page, ResumePoint, Start, Unibus};
 
 use crate::node::{Node, until};
 
@@ -169,6 +169,13 @@ fn a_missing_key_is_a_refusal_without_ciphertext_and_no_damage() {
         assert!(matches!(error.refusal(), Some(Refusal::KeyPending | Refusal::Withheld)), "{error}");
         assert_eq!(error.code, ErrorCode::Forbidden);
         assert!(messages.next().await.is_none());
+        let mut items = bob.subscribe("team.secrets").from_earliest().until_end().await.unwrap();
+        let (refused, refusal) = loop {
+            if let (Item::Message(message), refusal) = items.next_item().await.unwrap().unwrap() {
+                break (message, refusal);
+            }
+        };
+        assert!(refusal.is_some() && refused.body.is_empty(), "{refused:?}");
         let page = bob.read("team.secrets", Start::Earliest, 10).await.unwrap();
         assert!(page.messages[0].refusal.is_some() && page.messages[0].message.body.is_empty(), "{page:?}");
     });
@@ -278,5 +285,41 @@ fn close_waits_for_the_messages_of_a_dropped_publisher() {
 
         bus.clone().close(PATIENCE).await.unwrap();
         assert_eq!(bus.room("ops.log").await.unwrap().head, 500);
+    });
+}
+
+#[test]
+fn a_trust_file_applies_to_requests_in_a_room_that_was_asked_without_it() {
+    with_bus(async |node, bus| {
+        node.ok("room create rpc.ping --ephemeral --plaintext");
+        let mut trust = Trust::default();
+        trust.require_encryption("rpc.>".parse().unwrap(), Vec::new());
+        let serving = bus.serve("rpc.ping").await.unwrap().limit(2).run(|_| async { Ok::<_, String>("pong") });
+
+        let asking = async {
+            bus.request("rpc.ping", "ping", PATIENCE).await.unwrap();
+            let strict = bus.clone().trusting(trust);
+            let refused = strict.request("rpc.ping", "secret", PATIENCE).await.unwrap_err();
+            assert_eq!(refused.code, strict.publisher("rpc.ping").await.err().unwrap().code);
+            bus.request("rpc.ping", "ping", PATIENCE).await.unwrap();
+        };
+        assert_eq!(tokio::join!(serving, asking).0, Ok(2));
+    });
+}
+
+#[test]
+fn a_service_outlives_a_handler_that_panics_before_it_returns_its_future() {
+    with_bus(async |node, bus| {
+        node.ok("room create rpc.ping --ephemeral");
+        let serving = bus.serve("rpc.ping").await.unwrap().limit(2).run(|request| {
+            assert!(request.message.body == "ping", "this panic is part of the test");
+            async { Ok::<_, String>("pong") }
+        });
+
+        let asking = async {
+            assert!(bus.request("rpc.ping", "panic", PATIENCE).await.unwrap().failed);
+            assert_eq!(bus.request("rpc.ping", "ping", PATIENCE).await.unwrap().message.body, "pong");
+        };
+        assert_eq!(tokio::join!(serving, asking).0, Ok(2));
     });
 }

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::Consumer;
-use unibus_client::{Job, JobError, Unibus, WorkerEnd, WorkerEvent};
+use unibus_client::{Job, JobError, JobOutcome, Unibus, WorkerEnd, WorkerEvent};
 
 use crate::node::{Node, PATIENCE};
 
@@ -183,5 +183,60 @@ fn a_cancelled_fetch_costs_no_delivery() {
         assert_eq!((&*text(&job), job.deliveries), ("late", 1));
         job.dead_letter("not wanted").await.unwrap();
         assert!(node.ok("consumer dead list ops.jobs w").contains("not wanted"));
+    });
+}
+
+#[test]
+fn a_cancelled_fetch_takes_no_later_job() {
+    let node = node_with_jobs(&[], "--ack-wait 1h");
+    block_on(async {
+        let bus = connect(&node).await;
+        let publisher = bus.publisher("ops.jobs").await.unwrap();
+        let jobs = bus.worker("ops.jobs", "w").jobs().unwrap();
+        assert!(timeout(Duration::from_secs(1), jobs.next()).await.is_err());
+
+        // The pauses let the node notice the cancellation, and let a fetch that still waits take the job.
+        sleep(Duration::from_millis(500)).await;
+        let late = publisher.send("late").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+
+        let state = state(&bus).await;
+        assert!(state.next_sequence <= late.sequence.0 && state.unacked == 0, "{state:?}");
+    });
+}
+
+#[test]
+fn jobs_of_two_consumers_are_each_settled_at_their_own_consumer() {
+    let node = node_with_jobs(&["a", "b"], "--ack-wait 1h");
+    node.ok("consumer put ops.jobs x --from earliest --ack-wait 1h");
+    block_on(async {
+        let bus = connect(&node).await;
+        let of_w = bus.worker("ops.jobs", "w").jobs().unwrap();
+        let of_x = bus.worker("ops.jobs", "x").jobs().unwrap();
+        let a_of_w = of_w.next().await.unwrap();
+        let _a_of_x = of_x.next().await.unwrap();
+        let b_of_x = of_x.next().await.unwrap();
+
+        of_w.settle(vec![a_of_w, b_of_x], JobOutcome::Done).await.unwrap();
+
+        let consumers = bus.client().consumers("ops.jobs".parse::<Subject>().unwrap()).await.unwrap();
+        let unacked: Vec<_> = consumers.iter().map(|consumer| (&*consumer.name, consumer.unacked)).collect();
+        assert_eq!(unacked, [("w", 0), ("x", 1)]);
+    });
+}
+
+#[test]
+fn a_worker_outlives_a_handler_that_panics_before_it_returns_its_future() {
+    let node = node_with_jobs(&["panic", "fine"], "--deliveries-max 1");
+    block_on(async {
+        let bus = connect(&node).await;
+        let end = bus.worker("ops.jobs", "w").count(2).run(|job| {
+            assert!(text(&job) == "fine", "this panic is part of the test");
+            async { Ok(()) }
+        });
+        assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
+
+        let dead = bus.dead_letters("ops.jobs", "w").unwrap().list().await.unwrap();
+        assert_eq!(dead.iter().map(|dead| &*dead.reason).collect::<Vec<_>>(), ["the handler panicked"]);
     });
 }

@@ -99,7 +99,7 @@ impl Unibus {
     /// ```
     pub async fn close(self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
-        core.bus.lines.retire_all();
+        self.lines.retire_all();
         timeout(&core.platform, deadline, core.bus.pending.settle()).await.unwrap_or_else(|| {
             Err(Error::lost(format_args!(
                 "close: some messages have no answer after {deadline:?}, so they may or may not be stored"

@@ -29,6 +29,14 @@ pub struct FileWriter<'a> {
 }
 
 /// Downloads a file piece by piece.
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// let file = bus.get_file("team.chat", 42).await?;
+/// println!("{} has {} bytes", file.name(), file.size());
+/// # Ok(())
+/// # }
+/// ```
 pub struct FileReader {
     name: String,
     size: u64,
@@ -61,10 +69,15 @@ impl Unibus {
         let mut buffer = vec![0; READ_BYTES];
         loop {
             match content.read(&mut buffer).await.map_err(unread)? {
-                0 => return writer.finish().await,
+                0 => break,
                 read => writer.write(&buffer[..read]).await?,
             }
         }
+        let file = writer.finish().await?;
+
+        // The file is stored even if this fails, and the nodes then forget the producer later.
+        drop(publisher.release().await);
+        Ok(file)
     }
 
     /// Begins a file in the room of `publisher`, for a program that produces the content piece by piece.
@@ -135,6 +148,13 @@ impl FileWriter<'_> {
     /// Appends bytes to the file, and waits while too many are in flight.
     ///
     /// Not cancel safe: drop the writer after a cancelled call.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// writer.write(b"month,total\n").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.parts.write(bytes).await
     }
@@ -142,20 +162,47 @@ impl FileWriter<'_> {
     /// Waits until all parts are stored, and publishes the message that names the file.
     ///
     /// Not cancel safe: the file of a cancelled call may or may not be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("stored at sequence {}", writer.finish().await?.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn finish(self) -> Result<StoredFile, Error> {
         let blob = self.parts.finish().await?;
         let ack = self.publisher.send(Message::of_blob(&blob)).await?;
         Ok(StoredFile { sequence: ack.sequence, size: blob.size })
     }
+
+    /// Waits until all parts are stored, and returns the message that names the file instead of publishing it. The
+    /// caller may add headers, and must publish the message in the same room. Its body holds the file's key.
+    ///
+    /// Cancel safe: the file of a cancelled call stays invisible to readers.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher, writer: unibus_client::FileWriter<'_>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send(writer.into_message().await?.header("month", "May")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn into_message(self) -> Result<Message, Error> {
+        Ok(Message::of_blob(&self.parts.finish().await?))
+    }
 }
 
 impl FileReader {
     /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
+    ///
+    /// See the example of [`FileReader`].
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// The size of the file in bytes.
+    ///
+    /// See the example of [`FileReader`].
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -164,11 +211,31 @@ impl FileReader {
     /// pieces after an error.
     ///
     /// Not cancel safe. Use [`into_stream`](Self::into_stream) in a `select!` loop.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut file: unibus_client::FileReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(piece) = file.next().await? {
+    ///     println!("{} bytes", piece.len());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         self.parts.next().await
     }
 
     /// Returns the pieces as a stream, which ends after its first error.
+    ///
+    /// Waiting for the next piece of the stream is cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(file: unibus_client::FileReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures::TryStreamExt;
+    ///
+    /// let pieces: Vec<_> = file.into_stream().try_collect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn into_stream(self) -> impl Stream<Item = Result<Bytes, Error>> + Send + Unpin + 'static {
         Box::pin(stream::try_unfold(self, |mut file| async move { Ok(file.next().await?.map(|piece| (piece, file))) }))
     }

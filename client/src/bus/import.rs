@@ -32,7 +32,7 @@ impl Unibus {
     pub async fn importer(&self, room: &str, name: &str) -> Result<Importer, Error> {
         let subject = subject(room)?;
         let room = self.client.room_to_publish((&subject).into()).await?;
-        let seals = Seals::of_room(self.sealer()?, &subject, &room).await?;
+        let seals = Seals::of_room(self.keys(), &subject, &room).await?;
         let publisher = self.client.publisher(&subject).in_room(room).named(name).go_on().open().await?;
         Ok(Importer { publisher, seals })
     }
@@ -40,6 +40,13 @@ impl Unibus {
 
 impl Importer {
     /// Number of messages and parts that earlier runs have published. The caller must leave them out.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("skip {} entries", importer.published_before());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn published_before(&self) -> u64 {
         self.publisher.published_before()
     }
@@ -47,6 +54,15 @@ impl Importer {
     /// Sends messages in order, encrypted if the room is, and returns their pending answers.
     ///
     /// Not cancel safe: some messages of a cancelled call may be stored.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {
+    /// for answer in importer.enqueue(vec!["one".into(), "two".into()]).await? {
+    ///     answer.await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         self.seals.enqueue(&self.publisher, messages).await
     }
@@ -54,6 +70,15 @@ impl Importer {
     /// Sends a part of a file exactly as it was stored, and returns its pending answer.
     ///
     /// Cancel safe: the part of a cancelled call is not sent.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer, part: bytes::Bytes)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let answer = importer.enqueue_part(part).await?;
+    /// answer.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn enqueue_part(&self, part: Bytes) -> Result<AckFuture, Error> {
         Ok(self.publisher.enqueue_part(part).await?.boxed())
     }

@@ -13,8 +13,12 @@ mod subscribe;
 pub(crate) mod worker;
 
 use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use unibus_proto::files::{Identity, data_dir};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -36,7 +40,6 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct BusState {
     pub pending: close::Pending,
-    lines: request::Lines,
 }
 
 /// A signed-in device of a user. Clones share the connections.
@@ -61,7 +64,9 @@ pub(crate) struct BusState {
 pub struct Unibus {
     client: Client,
     /// The sealer of which each reader and publisher gets a fork.
-    keys: std::sync::Arc<Sealer<TokioPlatform>>,
+    keys: Arc<Sealer<TokioPlatform>>,
+    /// The open request lines. A line uses the key store and the trust file of `keys`, so both are replaced together.
+    lines: Arc<request::Lines>,
 }
 
 fn invalid(step: &str, why: impl Display) -> Error {
@@ -81,13 +86,43 @@ fn room_id(room: &Room) -> Result<RoomId, Error> {
     RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
 }
 
+/// Calls a handler and returns its work. The result is `None` if either the call or the work panics.
+fn catch_panics<F>(call: impl FnOnce() -> F) -> BoxFuture<'static, Option<F::Output>>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(work) => AssertUnwindSafe(work).catch_unwind().map(Result::ok).boxed(),
+        Err(_) => ready(None).boxed(),
+    }
+}
+
 impl Unibus {
     /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour() -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = unibus_client::Unibus::connect("dev").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn connect(profile: &str) -> Result<Self, Error> {
         Self::from_credentials(&Credentials::from_profile(profile)?).await
     }
 
     /// Signs in with an identity at one of the nodes (host:port), which must be certified by the authority in `ca`.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(identity: unibus_client::proto::files::Identity) -> Result<(), Box<dyn std::error::Error>> {
+    /// let ca = std::path::Path::new("ca.crt");
+    /// let bus = unibus_client::Unibus::from_identity(identity, ca, ["n1.example.com:7400"]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn from_identity(
         identity: Identity,
         ca: &Path,
@@ -98,28 +133,72 @@ impl Unibus {
     }
 
     /// Uses a client with a configuration of its own. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(client: unibus_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = unibus_client::Unibus::from_client(client);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn from_client(client: Client) -> Self {
         let store = data_dir().map_or_else(KeyStore::in_memory, |dir| KeyStore::in_dir(dir.join("keys")));
-        Self { keys: Sealer::with_store(client.clone(), store).into(), client }
+        Self { keys: Sealer::with_store(client.clone(), store).into(), lines: Arc::default(), client }
+    }
+
+    /// Replaces the sealer, and leaves behind the request lines that were opened with the previous one.
+    fn with_sealer(self, sealer: Sealer<TokioPlatform>) -> Self {
+        Self { client: self.client, keys: sealer.into(), lines: Arc::default() }
     }
 
     /// Sets the directory of the key store, in place of the user's data directory. Rooms with letters need it to outlive
     /// the program: a device without it cannot read their older messages.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = bus.keys_in("/var/lib/indexer/keys");
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn keys_in(self, dir: impl Into<PathBuf>) -> Self {
-        Self { keys: self.keys().keeping(KeyStore::in_dir(dir)).into(), ..self }
+        let sealer = self.keys().keeping(KeyStore::in_dir(dir));
+        self.with_sealer(sealer)
     }
 
     /// Keeps the key store in memory, so that nothing is written to disk. That suffices for rooms with keyrings.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = bus.keys_in_memory();
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn keys_in_memory(self) -> Self {
-        Self { keys: self.keys().keeping(KeyStore::in_memory()).into(), ..self }
+        let sealer = self.keys().keeping(KeyStore::in_memory());
+        self.with_sealer(sealer)
     }
 
     /// Refuses rooms and users that contradict a trust file.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let trust = unibus_client::e2e::Trust::parse(&std::fs::read_to_string("indexer.trust")?)?;
+    /// let bus = bus.trusting(trust);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn trusting(self, trust: Trust) -> Self {
-        Self { keys: self.keys().trusting(trust).into(), ..self }
+        let sealer = self.keys().trusting(trust);
+        self.with_sealer(sealer)
     }
 
     /// Returns the administration of this device's keys: backups, sharing with other devices, and trusted users.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let known = bus.keys().known(&"bob".parse()?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn keys(&self) -> Sealer<TokioPlatform> {
         self.keys.fork()
     }
@@ -137,8 +216,16 @@ impl Unibus {
         &self.client
     }
 
-    fn sealer(&self) -> Result<Sealer<TokioPlatform>, Error> {
-        Ok(self.keys())
+    /// Returns the identity with which the bus signs in.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("signed in as {}", bus.identity().handle);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn identity(&self) -> &Identity {
+        self.client.identity()
     }
 
     /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
@@ -190,7 +277,7 @@ impl Unibus {
         set: impl FnOnce(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform>,
     ) -> Result<RoomPublisher, Error> {
         let subject = subject(room)?;
-        let sealer = self.sealer()?;
+        let sealer = self.keys();
         let room = self.client.room_to_publish((&subject).into()).await?;
         let seals = Seals::of_room(sealer, &subject, &room).await?;
         RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject).in_room(room))).await

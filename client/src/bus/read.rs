@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 
 use super::{Unibus, filter_of, subject};
 use crate::e2e::{Opened, SavedKeys, Sealer};
 use crate::transport::platform::Platform;
 use crate::{
-    Client, Error, Item, Received, RosterChange, Start, SubscribeOptions, Subscription, TokioPlatform, in_same_trace,
+    Client, Error, Item, Received, RoomKey, RosterChange, Seen, Start, SubscribeOptions, Subscription, TokioPlatform,
+    in_same_trace,
 };
 
 /// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
@@ -63,7 +64,7 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
-        self.reader()?.read(room, from, count).await
+        self.reader().read(room, from, count).await
     }
 
     /// Reads the entry at one sequence of a room. The error is `OUT_OF_RANGE` if retention has deleted the entry.
@@ -79,7 +80,41 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
-        self.reader()?.read_one(room, sequence).await
+        self.reader().read_one(room, sequence).await
+    }
+
+    /// Searches the messages of a room from the newest one back, and returns the first one that `is_wanted` accepts.
+    /// The search sees no bodies, so it needs no keys.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, message: unibus_client::Received)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let latest = bus.look_back(message.room_id, |seen| seen.producer == message.producer).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn look_back(
+        &self,
+        room: impl Into<RoomKey>,
+        is_wanted: impl FnMut(&Seen) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        self.client.look_back(room, is_wanted).await
+    }
+
+    /// Returns the producer under which this device publishes with a [name](crate::PublisherBuilder::named) or an
+    /// [idempotency key](crate::RoomPublisher::send_once).
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, message: unibus_client::Received)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let is_imported = message.producer == bus.producer_named("import");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn producer_named(&self, name: &str) -> ProducerId {
+        self.client.producer_named(name)
     }
 
     /// Returns a reader, for a program that reads many pages or decrypts messages from a backup. The call sends
@@ -89,14 +124,14 @@ impl Unibus {
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
     /// use unibus_client::Start;
     ///
-    /// let reader = bus.reader()?;
+    /// let reader = bus.reader();
     /// let first = reader.read("team.chat", Start::Earliest, 100).await?;
     /// let second = reader.read("team.chat", Start::Sequence(first.next), 100).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn reader(&self) -> Result<Reader, Error> {
-        Ok(Reader { client: self.client.clone(), sealer: Arc::new(self.sealer()?) })
+    pub fn reader(&self) -> Reader {
+        Reader { client: self.client.clone(), sealer: Arc::new(self.keys()) }
     }
 }
 
@@ -104,6 +139,13 @@ impl Reader {
     /// Reads a page, as [`Unibus::read`] does.
     ///
     /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(reader: unibus_client::Reader) -> Result<(), Box<dyn std::error::Error>> {
+    /// let page = reader.read("team.chat", unibus_client::Start::Earliest, 100).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
         let mut subscription = self.subscribe(room, from).await?;
         let mut items = Vec::new();
@@ -131,6 +173,13 @@ impl Reader {
     /// Reads one entry, as [`Unibus::read_one`] does.
     ///
     /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(reader: unibus_client::Reader) -> Result<(), Box<dyn std::error::Error>> {
+    /// let entry = reader.read_one("team.chat", 42).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
         let sequence = Sequence(sequence);
         let mut subscription = self.subscribe(room, Start::Sequence(sequence)).await?;
@@ -149,6 +198,16 @@ impl Reader {
     /// returned unchanged. A message that cannot be decrypted has a refusal and an empty body.
     ///
     /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(reader: unibus_client::Reader, stored: Vec<unibus_client::Received>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// for opened in reader.open(stored).await? {
+    ///     println!("{:?}", opened.into_message()?.body);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn open(&self, messages: Vec<Received>) -> Result<Vec<Opened>, Error> {
         self.open_items(messages.into_iter().map(Item::Message).collect()).await
     }
@@ -158,7 +217,7 @@ impl Reader {
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus, keys: unibus_client::e2e::SavedKeys) -> Result<(), unibus_client::Error> {
-    /// let reader = bus.reader()?.with_saved_keys(keys.into());
+    /// let reader = bus.reader().with_saved_keys(keys.into());
     /// # Ok(())
     /// # }
     /// ```

@@ -29,9 +29,10 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 type Opening = BoxFuture<'static, Result<Arc<Line>, Error>>;
 
-/// The lines of a client. A line is owned by its task and its requests, so it ends with the runtime at the latest.
+/// The lines of a bus and its clones. A line is owned by its task and its requests, so it ends with the runtime at the
+/// latest.
 #[derive(Default)]
-pub(crate) struct Lines {
+pub(super) struct Lines {
     open: Mutex<BTreeMap<RoomId, Weak<Line>>>,
     /// Lookups in progress, which concurrent first requests to a subject share.
     opening: Mutex<BTreeMap<Subject, WeakShared<Opening>>>,
@@ -119,7 +120,7 @@ impl Unibus {
         let core = &self.client.core;
         let id = RequestId(random(&core.platform));
 
-        let mut reused = core.bus.lines.find(&subject);
+        let mut reused = self.lines.find(&subject);
         let mut first_ends = None;
         loop {
             let is_reused = reused.is_some();
@@ -146,7 +147,7 @@ impl Unibus {
     /// Opens a line, or waits for the one that another request is opening.
     async fn open_line(&self, subject: &Subject) -> Result<Arc<Line>, Error> {
         let opened = {
-            let mut opening = self.client.core.bus.lines.opening.lock();
+            let mut opening = self.lines.opening.lock();
             opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
             let running = opening.get(subject).and_then(WeakShared::upgrade);
             let opened = running.unwrap_or_else(|| Line::open(self.clone(), subject.clone()).boxed().shared());
@@ -190,9 +191,8 @@ impl Line {
         line.check_no_jobs().await?;
 
         let listener = Listener::open(&bus, &line.subject, id).await?;
-        let core = &bus.client.core;
-        core.bus.lines.insert(&line);
-        core.platform.spawn(line.clone().run(listener).boxed());
+        bus.lines.insert(&line);
+        bus.client.core.platform.spawn(line.clone().run(listener).boxed());
         Ok(line)
     }
 
@@ -307,7 +307,7 @@ impl Exchange for Call {
 impl Listener {
     /// Subscribes to the room from now on.
     pub async fn open(bus: &Unibus, subject: &Subject, room: RoomId) -> Result<Self, Error> {
-        let opener = Opener::new(bus.sealer()?);
+        let opener = Opener::new(bus.keys());
         let filter = filter_of(subject);
         let subscription = bus.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
         Ok(Self { room, subscription, opener })

@@ -13,6 +13,17 @@ use crate::{Ack, Client, Error, ErrorCode, Message, Publisher, PublisherBuilder,
 const ATTEMPTS_MAX: usize = 8;
 
 /// Publishes to one room.
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// let publisher = bus.publisher("ops.log").await?;
+/// println!("{} has {} earlier messages", publisher.room().subject, publisher.published_before());
+/// let batch_size = if publisher.likes_many() { 256 } else { 1 };
+/// publisher.send("started").await?;
+/// println!("resume at {}", publisher.resume_point());
+/// # Ok(())
+/// # }
+/// ```
 pub struct RoomPublisher {
     client: Client,
     publisher: Publisher,
@@ -34,6 +45,15 @@ impl RoomPublisher {
 
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
     /// stores nothing. After an error, open another publisher.
+    ///
+    /// Not cancel safe: the message of a cancelled call may or may not be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("stored at sequence {}", publisher.send("hello").await?.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
         let _running = self.client.core.bus.pending.call().await;
         self.seals.send(&self.publisher, message.into()).await
@@ -41,6 +61,17 @@ impl RoomPublisher {
 
     /// Sends messages in order and returns their pending answers; waits while too many are in flight. Those of an
     /// encrypted room are already stored when this returns.
+    ///
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// for answer in publisher.enqueue(vec!["one".into(), "two".into()]).await? {
+    ///     answer.await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.client.core.bus.pending.call().await;
         let answers = self.seals.enqueue(&self.publisher, messages).await?;
@@ -50,7 +81,16 @@ impl RoomPublisher {
     /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
     /// messages that are handed over one by one travel together. Await the answers before the program ends.
     ///
-    /// If the future is dropped, some of the first messages may still be sent.
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut answers = publisher.submit(vec!["one".into()]).await?;
+    /// answers.extend(publisher.submit(vec!["two".into()]).await?);
+    /// futures::future::try_join_all(answers).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.client.core.bus.pending.call().await;
         let answers = self.seals.submit(&self.publisher, messages).await?;
@@ -58,33 +98,61 @@ impl RoomPublisher {
     }
 
     /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.
+    ///
+    /// See the example of [`RoomPublisher`].
     pub fn likes_many(&self) -> bool {
         self.seals.likes_many()
     }
 
     /// The room, as it was when the publisher was opened.
+    ///
+    /// See the example of [`RoomPublisher`].
     pub fn room(&self) -> &v1::Room {
         self.publisher.room()
     }
 
     /// The point from which another run with the same messages can continue.
+    ///
+    /// See the example of [`RoomPublisher`].
     pub fn resume_point(&self) -> ResumePoint {
         self.publisher.resume_point()
     }
 
     /// Number of messages that earlier runs have published, and that must not be sent again. Always 0 for a new
     /// producer, and for a named one in a plaintext room, whose nodes recognize the messages.
+    ///
+    /// See the example of [`RoomPublisher`].
     pub fn published_before(&self) -> u64 {
         self.publisher.published_before()
     }
 
     /// Tells nodes that the run has ended and will not be resumed: see [`Client::release`].
+    ///
+    /// Cancel safe: after a cancelled call, nodes may remember the run for its whole time.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("the last message").await?;
+    /// publisher.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn release(&self) -> Result<(), Error> {
         self.client.release(&self.publisher).await
     }
 
     /// Like [`release`](Self::release), for a program that is about to exit: it does not wait for the answer of a
     /// distant node. If the request is lost, nodes remember the run for its whole time.
+    ///
+    /// Cancel safe: after a cancelled call, nodes may remember the run for its whole time.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("the last message").await?;
+    /// publisher.release_unconfirmed().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn release_unconfirmed(&self) -> Result<(), Error> {
         self.client.release_unconfirmed(&self.publisher).await
     }
@@ -95,6 +163,16 @@ impl RoomPublisher {
     /// rooms, which take one message a key and whose nodes cannot compare it.
     ///
     /// Other messages of this publisher may be sent at the same time.
+    ///
+    /// Cancel safe: a cancelled call may have published messages, and repeating it with the same key stores none twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let kept = std::time::Duration::from_secs(3_600);
+    /// publisher.send_once("order-17", kept, vec!["paid".into()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
         let _running = self.client.core.bus.pending.call().await;
         if !self.seals.likes_many() {

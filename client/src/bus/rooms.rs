@@ -1,7 +1,8 @@
 //! Finding, creating and removing rooms, and changing their members.
 
-use unibus_proto::id::Handle;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
+use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
 
 use super::{Unibus, invalid, subject};
@@ -34,6 +35,41 @@ impl Unibus {
     /// ```
     pub async fn room(&self, room: &str) -> Result<Room, Error> {
         self.client.room(subject(room)?).await
+    }
+
+    /// Looks up a room by its id, which never stands for a later room with the same subject.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, message: unibus_client::Received)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("the newest sequence is {}", bus.room_by_id(message.room_id).await?.head);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn room_by_id(&self, room: RoomId) -> Result<Room, Error> {
+        self.client.room(room).await
+    }
+
+    /// Lists up to `page_size` of the rooms that the caller may read, ordered by subject, and returns the token of the
+    /// next page. An empty token requests the first page, and is returned with the last page.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let (rooms, next_token) = bus.list_rooms_page(None, 100, "").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn list_rooms_page(
+        &self,
+        filter: Option<&SubjectFilter>,
+        page_size: u32,
+        page_token: &str,
+    ) -> Result<(Vec<Room>, String), Error> {
+        self.client.list_rooms_page(filter, page_size, page_token).await
     }
 
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
@@ -124,7 +160,7 @@ impl Unibus {
     pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
         let subject = subject(room)?;
         let user = handle(user)?;
-        let sealer = self.sealer()?;
+        let sealer = self.keys();
         let added = match sealer.known(&user).await? {
             Some(known) => self.client.add_known_member(&subject, &user, role, known.fingerprint).await?,
             None => self.client.add_member(&subject, &user, role).await?,
@@ -147,7 +183,7 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn share_history(&self, room: &str, user: &str) -> Result<Option<GivenHistory>, Error> {
-        self.sealer()?.share_history(&subject(room)?, &handle(user)?).await
+        self.keys().share_history(&subject(room)?, &handle(user)?).await
     }
 
     /// Removes a member, and returns the sequence from which that user can neither read nor publish.

@@ -3,25 +3,34 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::future::pending;
-use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
-use unibus_proto::id::RequestId;
+use parking_lot::Mutex;
+use unibus_proto::id::{RequestId, RoomId};
+use unibus_proto::subject::Subject;
 
 use super::request::Listener;
-use super::{Unibus, room_id, subject};
+use super::{Unibus, catch_panics, room_id, subject};
 use crate::bus::requester::{
     ASK, ASKED_MAX, Answers, Heard, OFFER, OFFER_STANDS, OFFSET, PART, REPLY, REQUEST, TO, failed, travel_time,
     unless_repeatable,
 };
 use crate::transport::platform::Platform;
-use crate::{Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
+use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
 
 /// A replier that is subscribed to its room, and answers requests once it [runs](Self::run).
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// let service = bus.serve("rpc.ping").await?.parallel(8).limit(100);
+/// service.run(|_| async { Ok::<_, String>("pong") }).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "it answers requests only while it runs"]
 pub struct Service {
     listener: Listener,
@@ -40,8 +49,11 @@ pub struct Request {
 
 /// Publishes the messages of a service.
 struct Speaker {
-    platform: TokioPlatform,
-    publisher: RoomPublisher,
+    bus: Unibus,
+    subject: Subject,
+    room: RoomId,
+    /// `None` after a failure, until the next message opens another publisher.
+    publisher: Mutex<Option<Arc<RoomPublisher>>>,
 }
 
 /// The end of something that a service has begun.
@@ -90,19 +102,26 @@ impl Unibus {
     /// ```
     pub async fn serve(&self, room: &str) -> Result<Service, Error> {
         let publisher = self.publisher(room).await?;
-        let listener = Listener::open(self, &subject(room)?, room_id(publisher.room())?).await?;
-        let speaker = Arc::new(Speaker { platform: self.client.core.platform.clone(), publisher });
+        let subject = subject(room)?;
+        let room = room_id(publisher.room())?;
+        let listener = Listener::open(self, &subject, room).await?;
+        let publisher = Mutex::new(Some(Arc::new(publisher)));
+        let speaker = Arc::new(Speaker { bus: self.clone(), subject, room, publisher });
         Ok(Service { listener, speaker, parallel: 1, requests_max: u64::MAX })
     }
 }
 
 impl Service {
     /// Sets the maximum number of handlers that run at the same time. The default and the minimum are 1.
+    ///
+    /// See the example of [`Service`].
     pub fn parallel(self, handlers: usize) -> Self {
         Self { parallel: handlers.max(1), ..self }
     }
 
     /// Ends the service after it has answered this number of requests.
+    ///
+    /// See the example of [`Service`].
     pub fn limit(self, requests: u64) -> Self {
         Self { requests_max: requests, ..self }
     }
@@ -116,6 +135,13 @@ impl Service {
     ///
     /// Not cancel safe: dropping the future cancels the running handlers, whose requesters get `OUTCOME_UNKNOWN`. Use
     /// [`run_until`](Self::run_until) to shut down.
+    ///
+    /// ```no_run
+    /// # async fn tour(service: unibus_client::Service) -> Result<(), Box<dyn std::error::Error>> {
+    /// service.run(|request| async move { Ok::<_, String>(request.message.body) }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn run<F, A, E>(self, handler: impl FnMut(Request) -> F) -> Result<u64, Error>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
@@ -129,6 +155,14 @@ impl Service {
     /// that it has accepted, and returns.
     ///
     /// Not cancel safe, for the same reason as [`run`](Self::run).
+    ///
+    /// ```no_run
+    /// # async fn tour(service: unibus_client::Service) -> Result<(), Box<dyn std::error::Error>> {
+    /// let stop = tokio::time::sleep(std::time::Duration::from_secs(60));
+    /// service.run_until(stop, |_| async { Ok::<_, String>("pong") }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn run_until<F, A, E>(
         self,
         stop: impl Future<Output = ()>,
@@ -148,8 +182,8 @@ impl Service {
         loop {
             while let Some(request) = desk.next_request() {
                 let id = request.id;
-                let work = handler(request).map(|result| result.map_or_else(|why| failed(why.to_string()), A::into));
-                desk.start(id, work.boxed());
+                let answer = |result: Result<A, E>| result.map_or_else(|why| failed(why.to_string()), A::into);
+                desk.start(id, catch_panics(|| handler(request).map(answer)));
             }
             desk.offer();
             if desk.is_finished() {
@@ -180,16 +214,61 @@ impl Request {
     /// the part. Parts may be lost, so the handler must still return the whole answer.
     ///
     /// Cancel safe: a cancelled part may be lost like any other.
+    ///
+    /// ```no_run
+    /// # async fn tour(request: unibus_client::Request) -> Result<(), Box<dyn std::error::Error>> {
+    /// request.show(0, "compiling\n").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn show(&self, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
         self.speaker.say(PART, self.id, part.into().header(OFFSET, offset.to_string())).await
     }
 }
 
 impl Speaker {
+    fn platform(&self) -> &TokioPlatform {
+        &self.bus.client.core.platform
+    }
+
+    /// Returns whether a request names the current producer. A requester accepts an answer only from the producer
+    /// that made the offer, so a request to a producer that has failed cannot be answered.
+    fn is_addressed(&self, request: &Received) -> bool {
+        let producer = self.publisher.lock().as_ref().map(|publisher| publisher.resume_point().producer());
+        producer.is_some_and(|producer| request.header(TO) == Some(&producer.to_string()))
+    }
+
+    /// Returns the current publisher, and opens another one if the last one has failed.
+    async fn publisher(&self) -> Result<Arc<RoomPublisher>, Error> {
+        if let Some(publisher) = self.publisher.lock().clone() {
+            return Ok(publisher);
+        }
+        let opened = Box::pin(self.bus.publisher(self.subject.as_str())).await?;
+        if room_id(opened.room())? != self.room {
+            let message =
+                format!("serve {}: the room was removed and created again; restart the service", self.subject);
+            return Err(Error::new(ErrorCode::RoomClosed, message));
+        }
+        Ok(self.publisher.lock().get_or_insert_with(|| Arc::new(opened)).clone())
+    }
+
+    async fn send(&self, message: Message) -> Result<Ack, Error> {
+        let publisher = self.publisher().await?;
+        let sent = publisher.send(message).await;
+
+        // Only the publisher of an ephemeral room outlives a failure. An invalid answer is the exception, because its
+        // refusal must come from the same producer.
+        let is_stored = publisher.room().policy.is_some_and(|policy| policy.persist);
+        if is_stored && sent.as_ref().is_err_and(|error| error.code != ErrorCode::Invalid) {
+            self.publisher.lock().take_if(|current| Arc::ptr_eq(current, &publisher));
+        }
+        sent
+    }
+
     async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
         message.check()?;
-        unless_repeatable(self.publisher.send(message).await)
+        unless_repeatable(self.send(message).await)
     }
 
     /// Sends an answer, or a refusal if the answer exceeds a limit on messages. Returns what was sent.
@@ -238,7 +317,7 @@ impl Desk {
             self.offered.insert(id, number);
             let speaker = self.speaker.clone();
             self.tasks.push(Box::pin(async move {
-                let platform = &speaker.platform;
+                let platform = speaker.platform();
                 let begun = platform.now();
                 speaker.say(OFFER, id, Message::default()).await?;
                 platform.sleep(OFFER_STANDS + travel_time(platform.now() - begun)).await;
@@ -258,8 +337,7 @@ impl Desk {
             }
             REQUEST => {
                 let was_offered = self.offered.remove(&id).is_some();
-                let producer = self.speaker.publisher.resume_point().producer().to_string();
-                if message.header(TO) != Some(&producer) || self.accepted.contains(&id) {
+                if !self.speaker.is_addressed(&message) || self.accepted.contains(&id) {
                     return;
                 }
                 if let Some(answer) = self.answers.get(id).cloned() {
@@ -283,15 +361,14 @@ impl Desk {
     }
 
     /// Runs a handler in a task of its own, which is cancelled when the desk is dropped.
-    fn start(&mut self, id: RequestId, work: BoxFuture<'static, Message>) {
+    fn start(&mut self, id: RequestId, work: BoxFuture<'static, Option<Message>>) {
         let speaker = self.speaker.clone();
         let answering = async move {
-            let answer = AssertUnwindSafe(work).catch_unwind().await;
-            let answer = answer.unwrap_or_else(|_| failed("the handler panicked"));
+            let answer = work.await.unwrap_or_else(|| failed("the handler panicked"));
             speaker.reply(id, answer).await.map(|sent| Done::Answered(id, sent))
         };
         let (task, done) = answering.remote_handle();
-        self.speaker.platform.spawn(task.boxed());
+        self.speaker.platform().spawn(task.boxed());
         self.tasks.push(done.boxed());
     }
 

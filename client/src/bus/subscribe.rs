@@ -5,13 +5,14 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
-use super::{Unibus, invalid};
+use super::{Unibus, filter_of, invalid, subject};
 use crate::e2e::{Opener, Refusal};
 use crate::{Error, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
 
@@ -38,9 +39,40 @@ impl Unibus {
             options: SubscribeOptions::default(),
         }
     }
+
+    /// Stays subscribed to a room until the subscription ends, so that publishers see that somebody listens. Messages
+    /// are discarded without being decrypted, so other programs of this device can still read them.
+    ///
+    /// Cancel safe: dropping the future ends the subscription.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.stay_subscribed("agent.scout.live").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn stay_subscribed(&self, room: &str) -> Result<(), Error> {
+        let filter = filter_of(&subject(room)?);
+        let mut subscription = self.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
+        while subscription.next().await.transpose()?.is_some() {}
+        Ok(())
+    }
 }
 
 /// A subscription that has not begun yet.
+///
+/// Awaiting it is cancel safe.
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// use unibus_client::{Start, SubscribeOptions};
+///
+/// let stored = bus.subscribe("team.>").from_earliest().until_end().await?;
+/// let resumed = bus.subscribe("team.chat").from_sequence(42).await?;
+/// let live = bus.subscribe("team.chat").options(SubscribeOptions::default()).start(Start::Latest).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "it begins when it is awaited"]
 pub struct Subscribe {
     bus: Unibus,
@@ -51,26 +83,36 @@ pub struct Subscribe {
 
 impl Subscribe {
     /// Begins with the oldest message that each room still has.
+    ///
+    /// See the example of [`Subscribe`].
     pub fn from_earliest(self) -> Self {
         Self { start: Start::Earliest, ..self }
     }
 
     /// Begins with this sequence in each room.
+    ///
+    /// See the example of [`Subscribe`].
     pub fn from_sequence(self, sequence: u64) -> Self {
         Self { start: Start::Sequence(Sequence(sequence)), ..self }
     }
 
     /// Begins at this position in each room.
+    ///
+    /// See the example of [`Subscribe`].
     pub fn start(self, start: Start) -> Self {
         Self { start, ..self }
     }
 
     /// Replaces all options: a node, positions to resume from, a limit on waiting.
+    ///
+    /// See the example of [`Subscribe`].
     pub fn options(self, options: SubscribeOptions) -> Self {
         Self { options, ..self }
     }
 
     /// Ends when the newest message that each room had at the moment of subscribing has been delivered.
+    ///
+    /// See the example of [`Subscribe`].
     pub fn until_end(mut self) -> Self {
         self.options.until_end = true;
         self
@@ -79,7 +121,7 @@ impl Subscribe {
     async fn open(self) -> Result<Messages, Error> {
         let filter: SubjectFilter =
             self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
-        let opener = Opener::new(self.bus.sealer()?);
+        let opener = Opener::new(self.bus.keys());
         opener.expect(&filter).await?;
         let subscription = self.bus.client.subscribe(&filter, self.start, self.options).await?;
         Ok(Messages::new(subscription, opener))
@@ -159,6 +201,15 @@ impl Messages {
     /// it.
     ///
     /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(message) = messages.next().await {
+    ///     println!("{:?}", message?.body);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn next(&mut self) -> Option<Result<Received, Error>> {
         loop {
             if let Some(message) = message_of(self.next_item().await?) {
@@ -168,9 +219,18 @@ impl Messages {
     }
 
     /// Returns the next item, which may also be a change of members or the end of stored messages. If a message
-    /// cannot be opened, the reason comes with it, and its body is as the node delivered it.
+    /// cannot be opened, the reason comes with it, and its body is empty.
     ///
     /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some((item, refusal)) = messages.next_item().await.transpose()? {
+    ///     println!("{item:?} {refusal:?}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn next_item(&mut self) -> Option<Result<(Item, Option<Refusal>), Error>> {
         loop {
             if let Next::Return(item) = poll_fn(|context| self.poll_opened(context)).await {
@@ -189,6 +249,16 @@ impl Messages {
 
     /// Returns whether an item has already arrived. A program that buffers its output writes it out before it waits
     /// for more.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages, mut output: impl std::io::Write)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// if !messages.has_more() {
+    ///     output.flush()?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn has_more(&mut self) -> bool {
         self.receive_ready();
         !(self.opened.is_empty() && self.received.is_empty())
@@ -196,6 +266,15 @@ impl Messages {
 
     /// Returns the sequence at which a stored room continues after the items that were returned. Returns `None` if
     /// that is not known: before the room was first seen, and after a cancelled call.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(message) = messages.next().await.transpose()? {
+    ///     println!("continue at {:?}", messages.position(message.room_id));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn position(&self, room: RoomId) -> Option<Sequence> {
         let subscription = self.subscription.as_ref().filter(|_| self.step.is_none())?;
         let mut unreturned = self.opened.iter().map(|(item, _)| item).chain(&self.received);
@@ -209,6 +288,16 @@ impl Messages {
 
     /// Saves which messages were seen. Call it before the program ends, if it does not read until the end: a device
     /// takes a message of a room that stores nothing only once.
+    ///
+    /// Not cancel safe: a cancelled call may not have saved which messages were seen.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = messages.next().await;
+    /// messages.finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn finish(mut self) -> Result<(), Error> {
         poll_fn(|context| self.poll_step(context)).await;
         match self.opener {
@@ -303,6 +392,9 @@ impl Messages {
             let mut items = items.into_iter();
             while let Some(item) = items.next() {
                 match opener.open(item.clone()).await {
+                    Ok((Item::Message(message), Some(refusal))) => {
+                        opened.push((Item::Message(Received { body: Bytes::new(), ..message }), Some(refusal)));
+                    }
                     Ok(item) => opened.push(item),
                     Err(error) => {
                         let rest = std::iter::once(item).chain(items).collect();

@@ -44,7 +44,7 @@ impl Unibus {
             client: self.client.clone(),
             subject: subject(room)?,
             name: consumer_name(name)?,
-            opener: Opener::new(self.sealer()?),
+            opener: Opener::new(self.keys()),
         })
     }
 }

@@ -57,7 +57,8 @@ impl Jobs {
     /// Waits for jobs and returns up to `count_max` of them (at most 256), all of one room. The list is empty once
     /// `wait` has passed, and also if none of the delivered messages can be decrypted.
     ///
-    /// Cancel safe: jobs that arrive for a dropped call go back to the consumer, and their deliveries do not count.
+    /// Cancel safe: a dropped call stops waiting. Jobs that it has already received go back to the consumer, and their
+    /// deliveries do not count. Jobs that are still in transit are delivered again after the consumer's ack wait.
     ///
     /// ```no_run
     /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
@@ -97,7 +98,12 @@ impl Jobs {
         let ends = platform.now().saturating_add(wait);
         while !caller.is_closed() {
             let left = ends.saturating_sub(platform.now());
-            let sealed = self.source.clone().fetch(count_max, left.min(FETCH_WAIT)).await?;
+            let sealed = tokio::select! {
+                // Messages that have already arrived are taken, so that they can be released.
+                biased;
+                sealed = self.source.clone().fetch(count_max, left.min(FETCH_WAIT)) => sealed?,
+                () = caller.closed() => break,
+            };
             if !sealed.is_empty() {
                 let deliveries = self.source.clone().open(sealed).await?;
                 return Ok(deliveries.into_iter().filter_map(LeasedJob::of).collect());
@@ -109,7 +115,8 @@ impl Jobs {
         Ok(Vec::new())
     }
 
-    /// Reports the same outcome for many jobs of this worker, with one call for each room.
+    /// Reports the same outcome for many jobs, with one call for each room and consumer. If a call fails, the others
+    /// are still made, and the first error is returned.
     ///
     /// Cancel safe: the outcome is either recorded, or the jobs are delivered again.
     ///
@@ -120,10 +127,11 @@ impl Jobs {
     /// # Ok(()) }
     /// ```
     pub async fn settle(&self, jobs: Vec<LeasedJob>, outcome: JobOutcome) -> Result<(), Error> {
-        for leases in lease::by_room(jobs.into_iter().map(|job| job.lease).collect()) {
-            lease::settle(leases, outcome).await?;
+        let mut result = Ok(());
+        for leases in lease::by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
+            result = result.and(lease::settle(leases, outcome).await);
         }
-        Ok(())
+        result
     }
 
     /// Reports the outcome of jobs that are known only by their sequences, such as [detached](LeasedJob::detach) ones.

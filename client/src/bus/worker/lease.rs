@@ -122,17 +122,19 @@ impl Drop for Lease {
     }
 }
 
-/// Groups leases by their rooms, and orders each group by sequence.
-pub(super) fn by_room(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
+/// Groups leases by their consumers, and orders each group by sequence. A consumer has a room, a user and a name.
+pub(super) fn by_consumer(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
     leases.sort_by_key(|lease| lease.sequence);
-    let mut rooms = BTreeMap::<RoomId, Vec<Lease>>::new();
+    let mut consumers = BTreeMap::<_, Vec<Lease>>::new();
     for lease in leases {
-        rooms.entry(lease.room_id()).or_default().push(lease);
+        let source = &lease.batch.source;
+        let consumer = (lease.room_id(), source.client.identity().handle.clone(), source.name.clone());
+        consumers.entry(consumer).or_default().push(lease);
     }
-    rooms.into_values().collect()
+    consumers.into_values().collect()
 }
 
-/// Reports the same outcome for leases of one room and one worker.
+/// Reports the same outcome for leases of one consumer.
 pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<(), Error> {
     let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
     let mut last = None;

@@ -17,13 +17,14 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::v1::{Consumer, ConsumerSettings};
 
 pub use self::dead::{DeadLetter, DeadLetters};
 pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent};
 pub use self::jobs::{Jobs, LeasedJob};
 use self::source::Source;
 use super::{Unibus, invalid};
-use crate::Error;
+use crate::{Error, RoomKey, Start};
 
 /// Default time for which a worker keeps a job: far more than usual jobs take, and a hung one is retried the same day.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -33,6 +34,32 @@ fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
 }
 
 impl Unibus {
+    /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
+    /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it
+    /// was created.
+    ///
+    /// Cancel safe: a cancelled call may have taken effect, and can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let room: unibus_client::proto::subject::Subject = "ops.jobs".parse()?;
+    /// bus.change_consumer(room, "w", Default::default(), Some(unibus_client::Start::Earliest), false).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn change_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &str,
+        settings: ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(Consumer, bool), Error> {
+        let name = consumer_name(name)?;
+        let (consumer, answer) = self.client.change_consumer(room, &name, settings, start, moves).await?;
+        Ok((consumer, answer.created))
+    }
+
     /// Prepares a worker for the existing consumer `name` of a room, or of all rooms that a filter selects. Rooms that
     /// match the filter later get the consumer too. Nothing is sent yet.
     ///

@@ -5,7 +5,6 @@
 //! consumer delivers the next job of a key only after the one before is settled, so no two are ever in one worker.
 
 use std::collections::VecDeque;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use super::job::Action;
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
 use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
-use crate::raw::rooms_consumer::is_gone;
+use crate::bus::catch_panics;
 use crate::transport::platform::timeout;
 use crate::{Error, Platform, in_same_trace};
 
@@ -83,7 +82,7 @@ where
         }
         run.release_queue_if_due();
         while let Some((job, lease)) = run.next_job() {
-            run.start(handler(job), lease);
+            run.start(catch_panics(|| handler(job)), lease);
         }
         run.acknowledge_if_due();
         run.fetch_if_free();
@@ -240,10 +239,9 @@ impl Run {
         None
     }
 
-    fn start(&mut self, work: impl Future<Output = Result<(), JobError>> + Send + 'static, lease: Lease) {
+    fn start(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease) {
         // The text of a panic may quote the message.
-        let work = AssertUnwindSafe(work).catch_unwind();
-        let work = work.map(|result| result.unwrap_or_else(|_| Err(JobError::retry("the handler panicked"))));
+        let work = work.map(|result| result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
         let platform = self.source.platform().clone();
         // A single handler gains nothing from a task of its own, and short jobs would pay for each thread switch.
         let work = if self.settings.parallel == 1 {
@@ -290,7 +288,7 @@ impl Run {
             return;
         }
         self.ack_at = None;
-        for leases in lease::by_room(std::mem::take(&mut self.done)) {
+        for leases in lease::by_consumer(std::mem::take(&mut self.done)) {
             let event =
                 |lease: &Lease| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
             let events = leases.iter().map(event).collect();
@@ -319,7 +317,7 @@ impl Run {
 
     fn release(&mut self, leases: Vec<Lease>) {
         self.remaining = self.remaining.saturating_add(leases.len() as u64);
-        for leases in lease::by_room(leases) {
+        for leases in lease::by_consumer(leases) {
             self.settle(leases, JobOutcome::Release, Vec::new());
         }
     }
@@ -336,8 +334,7 @@ impl Run {
         self.found_nothing = false;
         match events {
             Ok(events) => events.into_iter().for_each(&mut self.settings.on_event),
-            // The other rooms of a filter still have work.
-            Err(error) if is_gone(&error) && self.source.only_consumer().is_none() => {}
+            Err(error) if self.source.outlives(&error) => {}
             Err(error) => self.fail(error),
         }
     }

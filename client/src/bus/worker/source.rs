@@ -15,9 +15,12 @@ use super::lease::{self, Lease};
 use super::{Job, JobOutcome, Worker, consumer_name};
 use crate::bus::invalid;
 use crate::e2e::{Opener, Refusal};
-use crate::{Client, Consumer, Error, Fetched, Item, Platform, Received, RoomKey, RoomsConsumer, TokioPlatform};
+use crate::raw::rooms_consumer::is_gone;
+use crate::{
+    Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Received, RoomKey, RoomsConsumer, TokioPlatform,
+};
 
-/// Longest wait of one fetch, and so the time for which a fetch can outlive its caller.
+/// Longest wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Pause before a call that the cluster could not answer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -81,7 +84,7 @@ impl Source {
             name,
             job_timeout: worker.job_timeout,
             consumers,
-            opener: Mutex::new(Opener::new(worker.bus.sealer()?)),
+            opener: Mutex::new(Opener::new(worker.bus.keys())),
             expects_keys: OnceCell::new(),
             waits_out_outages: AtomicBool::new(false),
             deliveries_max: parking_lot::Mutex::default(),
@@ -98,6 +101,12 @@ impl Source {
             Consumers::OfRoom(consumer) => Some(consumer),
             Consumers::OfFilter(_) => None,
         }
+    }
+
+    /// Returns whether the worker continues after this error of a consumer. If one room of a filter is gone, the other
+    /// rooms still have work.
+    pub(super) fn outlives(&self, error: &Error) -> bool {
+        is_gone(error) && self.only_consumer().is_none()
     }
 
     /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
@@ -146,7 +155,7 @@ impl Source {
     }
 
     /// Decrypts fetched messages and defers those that cannot be decrypted. After an error, all of them are released,
-    /// so that a broken key store uses up no deliveries.
+    /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
     ///
     /// Not cancel safe, unless the source is dropped as well.
     pub(super) async fn open(self: Arc<Self>, sealed: Sealed) -> Result<Vec<Delivery>, Error> {
@@ -154,8 +163,11 @@ impl Source {
         let opened = match self.decrypt(fetched).await {
             Ok(opened) => opened,
             Err(error) => {
-                drop(lease::settle(leases, JobOutcome::Release).await);
-                return Err(error);
+                let released = lease::settle(leases, JobOutcome::Release).await;
+                // `FORBIDDEN` from decryption may be about keys, so only the consumer's answer shows a lost membership.
+                let is_removed = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed);
+                let continues = is_removed && self.outlives(&error) || released.is_err_and(|why| self.outlives(&why));
+                return if continues { Ok(Vec::new()) } else { Err(error) };
             }
         };
 
@@ -170,8 +182,17 @@ impl Source {
                 }
             }
         }
-        lease::settle(unreadable, JobOutcome::Defer(MISSING_KEY_DELAY)).await?;
-        Ok(deliveries)
+        let Err(error) = lease::settle(unreadable, JobOutcome::Defer(MISSING_KEY_DELAY)).await else {
+            return Ok(deliveries);
+        };
+
+        let readable = deliveries.into_iter().filter_map(|delivery| match delivery {
+            Delivery::Job(_, lease) => Some(lease),
+            Delivery::Deferred(..) => None,
+        });
+        let readable: Vec<_> = readable.collect();
+        drop(lease::settle(readable, JobOutcome::Release).await);
+        if self.outlives(&error) { Ok(Vec::new()) } else { Err(error) }
     }
 
     /// Decrypts messages and saves that they were seen. Saving before a program gets them means that no

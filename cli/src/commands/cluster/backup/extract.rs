@@ -161,7 +161,7 @@ async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
         }
         there => there.during("get room")?,
     };
-    let reader = bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone());
+    let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
     let mut batch = Batch::default();
     for delivery in saved.entries() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
@@ -269,7 +269,7 @@ impl Copy {
         Ok(Self {
             importer,
             reader: if is_encrypted {
-                Some(bus(client.clone())?.reader()?.with_saved_keys(saved.keys.clone()))
+                Some(bus(client.clone())?.reader().with_saved_keys(saved.keys.clone()))
             } else {
                 None
             },
