@@ -6,6 +6,7 @@
 //! - [`follow`] keeps the nodes of a profile up to date, [`redact`] keeps secrets out of what is passed on;
 //! - [`again`] and [`key_store`] help with remedies;
 //! - [`gate`] serves HTTP, [`mcp`] language models, [`envelope`] is the format of messages between agents;
+//! - [`rooms`] has the open rooms of both servers;
 //! - [`body`], [`parse`], [`time`], [`lines`], [`pace`], [`ledger`], [`random`], [`stored`]: small parts.
 
 // A program that users run: real clocks, tasks and files. Nothing here runs in the simulator.
@@ -33,6 +34,7 @@ mod profile;
 mod random;
 mod reader;
 mod redact;
+mod rooms;
 mod session;
 mod stop;
 mod stored;

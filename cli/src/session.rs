@@ -123,25 +123,33 @@ pub async fn publisher(
     subject: &Subject,
     set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
 ) -> Result<RoomPublisher> {
+    publisher_on(&bus(client.clone())?, subject, set).await
+}
+
+/// Like [`publisher`], for a caller that has a bus.
+pub async fn publisher_on(
+    bus: &Unibus,
+    subject: &Subject,
+    set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
+) -> Result<RoomPublisher> {
     let set = &set;
     let open = |bus: Unibus| async move { bus.publisher_with(subject.as_str(), set).await }.boxed();
-    with_keys(client, subject, open).await
+    with_keys(bus, subject, open).await
 }
 
 /// Prepares to publish with the key store; a plaintext room also works if the key store is unusable.
 pub async fn with_keys<'a, T>(
-    client: &Client,
+    bus: &Unibus,
     subject: &Subject,
     prepare: impl Fn(Unibus) -> BoxFuture<'a, std::result::Result<T, Error>>,
 ) -> Result<T> {
     let step = format!("publish to {subject}");
-    let bus = bus(client.clone())?;
     let error = match prepare(bus.clone()).await {
         Ok(prepared) => return Ok(prepared),
         Err(error) => error,
     };
-    key_store::do_without(client, subject, error).await.during(&step)?;
-    prepare(bus.keys_in_memory()).await.during(step)
+    key_store::do_without(bus.client(), subject, error).await.during(&step)?;
+    prepare(bus.clone().keys_in_memory()).await.during(step)
 }
 
 impl From<CredentialsError> for Failure {

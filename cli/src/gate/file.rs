@@ -21,7 +21,7 @@ use super::problem::Problem;
 use super::request::subject;
 use super::routes::{Answered, object};
 use crate::parse::{MessagePlace, is_plain};
-use crate::session::{During, publisher};
+use crate::session::During;
 use crate::stored;
 
 /// Longest wait for the next bytes of a body.
@@ -40,9 +40,10 @@ pub async fn put(
     }
     let found = gate.rooms.get(&room).await?;
     let step = format!("put {name} into {room}");
-    let publisher = publisher(&found.client, &room, |publisher| publisher).await?;
+    let (publisher, _) = found.writer(None).await?;
     let mut writer = found.bus.begin_file(&publisher, &name).await.during(&step)?;
     let mut body = request.into_body();
+    let mut size = 0;
     loop {
         let late = |_| {
             let message = format!("{step}: no more data arrived within {} s", BODY_PATIENCE.as_secs());
@@ -51,12 +52,16 @@ pub async fn put(
         let Some(frame) = tokio::time::timeout(BODY_PATIENCE, body.frame()).await.map_err(late)? else { break };
         let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body was interrupted: {error}")))?;
         if let Ok(data) = frame.into_data() {
+            size += data.len() as u64;
             writer.write(&data).await.during(&step)?;
         }
     }
-    let file = writer.finish().await.during(&step)?;
-    let sequence = file.sequence.0;
-    Ok(object("file", json!({ "subject": room.as_str(), "sequence": sequence, "name": name, "size": file.size })))
+
+    // The shared publisher may have failed during a long upload, and `publish` then replaces it.
+    let message = writer.into_message().await.during(&step)?;
+    let published = found.publish(vec![message], None).await.map_err(|failure| failure.during(&step))?;
+    let sequence = published.first.sequence.0;
+    Ok(object("file", json!({ "subject": room.as_str(), "sequence": sequence, "name": name, "size": size })))
 }
 
 /// Reads a file.

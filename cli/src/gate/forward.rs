@@ -19,11 +19,11 @@ use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config;
-use super::entry::describe;
 use super::post::Poster;
 use super::secret::{Secret, standard_content};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
+use crate::rooms::entry::describe;
 use crate::session::During;
 use crate::time::now_ms;
 
@@ -121,17 +121,31 @@ impl Forward {
             {
                 out.hint(format!("forward {:?} is waiting: {} [{}]", forward.name, failure.message, failure.code));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::select! {
+                () = tokio::time::sleep(PAUSE) => {}
+                () = gate.stop.wanted() => return,
+            }
         }
     }
 
     async fn deliver(self: &Arc<Self>, gate: &Gate, out: Output) -> Result<()> {
-        let room = gate.rooms.get(&self.room).await?;
         let name = self.consumer().map_err(Failure::local)?;
         let step = format!("forward {:?} from {}", self.name, self.room);
-        // An existing consumer continues from its position; a new one begins with new messages.
-        let settings = ConsumerSettings::default();
-        room.client.change_consumer(room.id, &name, settings, Some(Start::Latest), false).await.during(&step)?;
+        let prepare = async {
+            let room = gate.rooms.get(&self.room).await?;
+            // An existing consumer continues from its position; a new one begins with new messages.
+            let settings = ConsumerSettings::default();
+            room.bus
+                .change_consumer(room.id, name.as_str(), settings, Some(Start::Latest), false)
+                .await
+                .during(&step)?;
+            Ok::<_, Failure>(room)
+        };
+        // Nothing needs draining yet, so an unreachable cluster must not delay the end of the gate.
+        let room = tokio::select! {
+            room = prepare => room?,
+            () = gate.stop.wanted() => return Ok(()),
+        };
         let poster = Arc::new(Poster::new(&self.url, self.ca.as_deref()).map_err(Failure::local)?);
 
         let stop = gate.stop.clone();

@@ -19,9 +19,8 @@ use unibus_proto::v1::Header;
 
 use super::Gate;
 use super::config;
-use super::once::producer_name;
 use super::problem::Problem;
-use super::publish::VIA;
+use super::publish::{VIA, producer_name};
 use super::routes::{Answered, object};
 use super::secret::{Secret, standard_content};
 use crate::time::{now_ms, rfc3339};

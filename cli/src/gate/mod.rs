@@ -3,29 +3,22 @@
 //!
 //! - [`config`] is its file, [`request`] checks requests, [`problem`] renders errors;
 //! - [`server`] accepts and limits connections, [`routes`] lists the paths;
-//! - [`room`] is the state of a room that all requests share: [`writer`] publishes, [`tail`] follows,
-//!   [`entry`] renders; [`once`] publishes under an idempotency key, which [`keys`] remembers;
+//! - [`crate::rooms`] has the state of each room that all requests share;
 //! - [`hook`] receives webhooks and [`forward`] sends them, [`work`] has consumers and requests, [`mod@file`] files.
 
 pub mod config;
-pub mod entry;
 mod file;
 mod forward;
 mod hook;
-mod keys;
-mod once;
 mod post;
 mod problem;
 mod publish;
 mod read;
 mod request;
-pub mod room;
 mod routes;
 mod secret;
 mod server;
-mod tail;
 mod work;
-mod writer;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -36,22 +29,26 @@ use std::time::{Duration, SystemTime};
 use parking_lot::RwLock;
 use serde_json::json;
 use tokio::net::TcpListener;
-use unibus_client::Client;
+use tokio::task::JoinSet;
+use unibus_client::Unibus;
 use unibus_proto::files::data_dir;
 
 use crate::args::Global;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
+use crate::rooms::keys::Keys;
+use crate::rooms::room::Rooms;
 use crate::session::bus;
 use crate::stop::Stop;
 use crate::waits::Waits;
 use config::Config;
-use keys::Keys;
 use request::Memory;
-use room::Rooms;
 
 /// Interval between checks whether the file has changed.
 const LOOK: Duration = Duration::from_secs(1);
+/// Time that forwarders have to finish when the gate ends. A post may take 15 s and must then be acknowledged, and the
+/// systemd unit kills the gate after 20 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// State that all requests share.
 pub struct Gate {
@@ -82,9 +79,10 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let listener = TcpListener::bind(config.listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
-    let keys = open_keys(&client, out);
+    let bus = bus(client)?;
+    let keys = open_keys(&bus, out);
     let gate = Arc::new(Gate {
-        rooms: Rooms::new(bus(client)?, config.patience).remember(keys),
+        rooms: Rooms::new(bus, config.patience).remember(keys),
         memory: Memory::default(),
         stop: Stop::listen(),
         config: RwLock::new(Arc::new(config)),
@@ -93,19 +91,26 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     if gate.config().token.is_empty() {
         out.hint("nobody has a token yet\nnext: unibusctl gate token NAME --publish FILTER --subscribe FILTER");
     }
+    let mut forwarders = JoinSet::new();
     for forward in gate.config().forward.clone() {
-        tokio::spawn(forward.run(gate.clone(), out));
+        forwarders.spawn(forward.run(gate.clone(), out));
     }
     let following = tokio::spawn(follow_file(gate.clone(), path, seen, out));
-    server::serve(gate, listener, tls).await;
+
+    // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.
+    let drain = async {
+        gate.stop.wanted().await;
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, async { while forwarders.join_next().await.is_some() {} }).await);
+    };
+    tokio::join!(server::serve(gate.clone(), listener, tls), drain);
     following.abort();
     Ok(())
 }
 
 /// Opens the file of idempotency keys. The gate works without it, as long as nodes can remember all keys.
-fn open_keys(client: &Client, out: Output) -> Option<Keys> {
+fn open_keys(bus: &Unibus, out: Output) -> Option<Keys> {
     let dir = data_dir()?.join("gate");
-    let path = dir.join(format!("{}.keys", client.identity().device_id()));
+    let path = dir.join(format!("{}.keys", bus.identity().device_id()));
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|error| error.to_string());
     match made.and_then(|()| Keys::open(&path).map_err(|error| error.to_string())) {
         Ok(keys) => Some(keys),

@@ -14,12 +14,11 @@ use unibus_proto::v1::Header;
 
 use super::Gate;
 use super::config::Verb;
-use super::once::producer_name;
 use super::problem::Problem;
 use super::request::{Options, subject};
 use super::routes::{Answered, object};
-use super::writer::Published;
 use crate::parse;
+use crate::rooms::writer::Published;
 use crate::time::rfc3339;
 
 /// Largest body of a request with many lines, in bytes.
@@ -131,6 +130,11 @@ fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
         )));
     }
     Ok(lines.into_iter().map(|line| body.slice_ref(line.strip_suffix(b"\r").unwrap_or(line))).collect())
+}
+
+/// The producer's name for a key. Keys of different tokens are independent.
+pub fn producer_name(token: &str, key: &str) -> String {
+    format!("gate/{token}/{key}")
 }
 
 #[cfg(test)]

@@ -17,13 +17,13 @@ use unibus_proto::position::Sequence;
 
 use super::Gate;
 use super::config::{Token, Verb};
-use super::entry::Entry;
 use super::problem::Problem;
 use super::request::{Options, subject};
-use super::room::{Page, Room};
 use super::routes::{Answered, json};
-use super::tail::Follower;
 use crate::parse::{self, StartAt};
+use crate::rooms::entry::Entry;
+use crate::rooms::room::{Page, Room};
+use crate::rooms::tail::Follower;
 
 /// Default and largest number of messages in an answer.
 const LIMIT: u64 = 100;

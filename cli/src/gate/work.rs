@@ -18,12 +18,12 @@ use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config::Verb;
-use super::entry::describe;
 use super::problem::Problem;
 use super::request::{Options, subject};
-use super::room::Room;
 use super::routes::{Answered, object};
 use crate::parse::{self, StartAt};
+use crate::rooms::entry::describe;
+use crate::rooms::room::Room;
 use crate::session::During;
 
 /// The longest wait for a message, or for an answer.
@@ -68,9 +68,9 @@ pub async fn put(
     let room = gate.rooms.get(&room).await?;
     let moves = matches!(from, Some(StartAt::Sequence(_)));
     let start = from.map(Start::from);
-    let put = room.client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
-    let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
-    Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created })))
+    let put = room.bus.change_consumer(room.id, name.as_str(), ConsumerSettings::default(), start, moves);
+    let (consumer, created) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
+    Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": created })))
 }
 
 /// Delivers messages, as soon as there is one.

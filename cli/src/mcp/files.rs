@@ -10,7 +10,7 @@ use unibus_proto::subject::Subject;
 
 use crate::exit::{Failure, Result};
 use crate::parse::is_plain;
-use crate::session::{During, publisher};
+use crate::session::{During, publisher_on};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 256 << 10;
@@ -66,7 +66,7 @@ impl Folder {
             return Err(Failure::local(format!("{step}: it is not a regular file")));
         }
         let mut file = tokio::fs::File::open(&path).await.map_err(failed)?;
-        let publisher = publisher(bus.client(), room, |publisher| publisher).await?;
+        let publisher = publisher_on(bus, room, |publisher| publisher).await?;
         let mut writer = bus.begin_file(&publisher, name).await.during(&step)?;
         let mut buffer = vec![0; READ_BYTES];
         loop {
@@ -76,7 +76,11 @@ impl Folder {
             }
             writer.write(&buffer[..read]).await.during(&step)?;
         }
-        writer.finish().await.during(&step)
+        let stored = writer.finish().await.during(&step)?;
+
+        // The file is stored even if this fails, and the nodes then forget the producer later.
+        drop(publisher.release().await);
+        Ok(stored)
     }
 
     /// Writes a file of a room into the directory, where it appears once it is complete.

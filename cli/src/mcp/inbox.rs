@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use unibus_client::{Client, JobOutcome, Jobs, LeasedJob, Start, Unibus};
+use unibus_client::{Entry, ErrorCode, JobOutcome, Jobs, LeasedJob, Start, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
 use crate::envelope::{Envelope, INBOX, Place};
 use crate::exit::{Failure, Result};
-use crate::gate::entry::describe;
-use crate::session::{During, bus};
+use crate::rooms::entry::describe;
+use crate::session::During;
 
 /// Messages that are fetched at a time.
 const TOGETHER: u32 = 16;
@@ -114,15 +114,15 @@ impl Drop for Awaited<'_> {
 }
 
 impl Inbox {
-    /// The inbox of the client's user. Nothing is sent yet.
-    pub fn new(client: Client) -> Result<Self> {
-        Ok(Self {
-            room: Place::In.of_user(&client.identity().handle),
-            bus: bus(client)?,
+    /// The inbox of the user of the bus. Nothing is sent yet.
+    pub fn new(bus: Unibus) -> Self {
+        Self {
+            room: Place::In.of_user(&bus.identity().handle),
+            bus,
             jobs: OnceCell::new(),
             turn: tokio::sync::Mutex::default(),
             state: Mutex::default(),
-        })
+        }
     }
 
     /// The room.
@@ -137,13 +137,11 @@ impl Inbox {
     /// The jobs of the inbox. The first call creates its consumer.
     async fn jobs(&self) -> Result<&Jobs> {
         let room = self.room()?;
-        let client = self.bus.client();
         let open = async || {
-            let name = INBOX.parse().expect("a name");
-            let made = client.change_consumer(room, &name, ConsumerSettings::default(), Some(Start::Earliest), false);
+            let made = self.bus.change_consumer(room, INBOX, ConsumerSettings::default(), Some(Start::Earliest), false);
             made.await.during(format!("open the inbox {room}")).map_err(|failure| {
-                let is_missing = failure.code == unibus_client::ErrorCode::RoomNotFound.as_str();
-                let agent = &client.identity().handle;
+                let is_missing = failure.code == ErrorCode::RoomNotFound.as_str();
+                let agent = &self.bus.identity().handle;
                 if is_missing {
                     failure.remedy(format!("ask an admin to run: unibusctl agent new {agent}"))
                 } else {
@@ -209,15 +207,29 @@ impl Inbox {
             Fate::Failed => JobOutcome::DeadLetter,
             Fate::Later => JobOutcome::Retry,
         };
+        let step = format!("finish message {place} of the inbox");
         let leased = self.state().leased.remove(&place);
         let settled = match leased {
             Some(job) => jobs.settle(vec![job], outcome).await,
             // The model may have got the message from an earlier program.
-            None => jobs.settle_sequences(vec![Sequence(place)], outcome).await,
+            None => {
+                self.check_readable(place, &step).await?;
+                jobs.settle_sequences(vec![Sequence(place)], outcome).await
+            }
         };
-        settled.during(format!("finish message {place} of the inbox"))?;
+        settled.during(step)?;
         self.state().held.remove(&place);
         Ok(())
+    }
+
+    /// Refuses a message that this device cannot decrypt, because the model cannot have worked on it.
+    async fn check_readable(&self, place: u64, step: &str) -> Result<()> {
+        match self.bus.read_one(self.room()?.as_str(), place).await {
+            Ok(Entry::Message(opened)) => opened.into_message().map(drop).during(step),
+            // A message that was finished before may have been deleted, and finishing it again does no harm.
+            Err(error) if error.code == ErrorCode::OutOfRange => Ok(()),
+            other => other.map(drop).during(step),
+        }
     }
 
     /// Returns unfinished messages. A delivery counts only if the model has seen the message.

@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
-use unibus_client::{Start, SubscribeOptions};
 
 use crate::args::Global;
 use crate::envelope::Place;
 use crate::exit::Result;
 use crate::output::Output;
+use crate::session::bus;
 use crate::stop::Stop;
 use crate::waits::Waits;
 use tools::Tools;
@@ -55,17 +55,13 @@ struct Wrong(i32, String);
 /// Serves until standard input or the program ends.
 pub async fn serve(files: Option<PathBuf>, global: &Global, out: Output) -> Result<()> {
     let (client, _waits) = Waits::open(global, out)?;
-    let listening = Place::Live.of_user(&client.identity().handle).ok().map(|room| {
-        let client = client.clone();
+    let bus = bus(client)?;
+    let listening = Place::Live.of_user(&bus.identity().handle).ok().map(|room| {
+        let bus = bus.clone();
         // Shows others that the agent is present; nothing depends on it.
-        tokio::spawn(async move {
-            let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
-            let mut seen = client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await.ok()?;
-            while seen.next().await?.is_ok() {}
-            Some(())
-        })
+        tokio::spawn(async move { bus.stay_subscribed(room.as_str()).await })
     });
-    let tools = Arc::new(Tools::new(client, files, global.timeout)?);
+    let tools = Arc::new(Tools::new(bus, files, global.timeout));
     let stop = Stop::listen();
     let served =
         Server { tools: tools.clone(), out, free: Arc::new(Semaphore::new(CALLS_MAX)), running: BTreeMap::new() };

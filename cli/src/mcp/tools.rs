@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
-use unibus_client::{Client, Message, Start, Unibus};
+use unibus_client::{Message, Start, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -14,10 +14,10 @@ use super::inbox::{Fate, Inbox, Question, Wanted};
 use super::letter::{MARK, fitting, show};
 use crate::envelope::{Envelope, Place};
 use crate::exit::{Failure, Result};
-use crate::gate::room::Rooms;
 use crate::parse;
 use crate::random::random_word;
-use crate::session::{During, bus};
+use crate::rooms::room::Rooms;
+use crate::session::During;
 use crate::stored;
 
 /// The longest wait for a message, in seconds.
@@ -187,12 +187,11 @@ fn own(value: Value) -> Result<Found> {
 }
 
 impl Tools {
-    /// Creates the tools for the client's user.
-    pub fn new(client: Client, files: Option<PathBuf>, patience: Duration) -> Result<Self> {
-        let bus = bus(client.clone())?;
+    /// Creates the tools for the user of the bus.
+    pub fn new(bus: Unibus, files: Option<PathBuf>, patience: Duration) -> Self {
         let rooms = Rooms::new(bus.clone(), patience);
-        let inbox = Inbox::new(client.clone())?;
-        Ok(Self { bus, rooms, inbox, folder: Folder::new(files), patience })
+        let inbox = Inbox::new(bus.clone());
+        Self { bus, rooms, inbox, folder: Folder::new(files), patience }
     }
 
     /// Returns unfinished messages.
@@ -318,7 +317,8 @@ impl Tools {
             // The message was finished before, or another program has shown it.
             None => {
                 let found = stored::message(&self.bus, place, "reply").await?;
-                Question::of(&String::from_utf8_lossy(&found.message.body), &found.message.user)
+                let message = found.into_message().during(format!("reply to {id}"))?;
+                Question::of(&String::from_utf8_lossy(&message.body), &message.user)
             }
         };
         let to = question.reply_to.ok_or_else(|| {
@@ -413,7 +413,7 @@ impl Tools {
         let filter = arguments.text("filter")?.map(str::parse::<SubjectFilter>).transpose();
         let filter = filter.map_err(|error| Failure::usage(error.to_string()))?;
         let (rooms, next) =
-            self.bus.client().list_rooms_page(filter.as_ref(), LIMIT_MAX as u32, "").await.during("list rooms")?;
+            self.bus.list_rooms_page(filter.as_ref(), LIMIT_MAX as u32, "").await.during("list rooms")?;
         let describe = |room: &unibus_proto::v1::Room| {
             let policy = room.policy.unwrap_or_default();
             json!({ "room": room.subject, "last": room.head, "encrypted": policy.encrypt, "stored": policy.persist })

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::SetOnce;
 use unibus_client::e2e::Refusal;
-use unibus_client::{Client, FailedJob, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
+use unibus_client::{FailedJob, FileReader, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
@@ -44,9 +44,9 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         Some(subject) => drop(find(&client, &subject, &args.name).await?),
         None => drop(stored_rooms(&client, &args.rooms).await?),
     }
-    let bus = bus(client.clone())?;
+    let bus = bus(client)?;
     let work = Arc::new(Work {
-        client,
+        bus: bus.clone(),
         name: args.name.clone(),
         command: args.command.clone(),
         out,
@@ -104,7 +104,7 @@ enum Abort {
 
 /// A run of `consume`.
 struct Work {
-    client: Client,
+    bus: Unibus,
     name: ConsumerName,
     /// The program and its arguments. Without one, messages are printed.
     command: Vec<String>,
@@ -201,13 +201,13 @@ impl Work {
 
     async fn write(&self, message: Received) -> Handled {
         let mut sink = self.sink.lock().await;
-        let Some(blob) = message.blob().filter(|_| sink.is_raw()) else {
+        let file = if sink.is_raw() { self.file_of(&message)? } else { None };
+        let Some(mut file) = file else {
             let bytes = sink.render(&Item::Message(message)).map_err(|error| self.output_failed(error))?;
             return self.hand_over(&mut sink, &bytes).await;
         };
 
-        let name = blob.name.clone();
-        let mut file = self.client.read_blob(message.room_id, blob).map_err(|error| JobError::retry(error.message))?;
+        let name = file.name().to_owned();
         let mut is_begun = false;
         loop {
             match file.next().await {
@@ -224,6 +224,11 @@ impl Work {
             }
             is_begun = true;
         }
+    }
+
+    /// Returns the file that a message names. A malformed file fails the job.
+    fn file_of(&self, message: &Received) -> std::result::Result<Option<FileReader>, JobError> {
+        self.bus.file_of(message).map_err(|error| JobError::retry(error.message))
     }
 
     async fn hand_over(&self, sink: &mut Sink, bytes: &[u8]) -> Handled {
@@ -243,13 +248,12 @@ impl Work {
         let Job { message, deliveries, .. } = job;
         let mut command = program::command(name, arguments, &message);
         command.env("UNIBUS_SEQUENCE", message.sequence.to_string()).env("UNIBUS_DELIVERIES", deliveries.to_string());
-        let input = match message.blob() {
+        let input = match self.file_of(&message)? {
             None => Input::Body(message.body),
-            Some(blob) => {
+            Some(file) => {
                 // A script may use the name without checking it.
-                command.env("UNIBUS_FILE", if is_plain(&blob.name) { &blob.name } else { "" });
-                let file = self.client.read_blob(message.room_id, blob);
-                Input::File(Box::new(file.map_err(|error| JobError::retry(error.message))?))
+                command.env("UNIBUS_FILE", if is_plain(file.name()) { file.name() } else { "" });
+                Input::File(file)
             }
         };
         let child = command.spawn().map_err(|error| {
@@ -336,7 +340,7 @@ impl Work {
         if let Some(subject) = rooms.as_subject() {
             return self.check_left_in(&subject).await;
         }
-        for subject in stored_rooms(&self.client, rooms).await? {
+        for subject in stored_rooms(self.bus.client(), rooms).await? {
             self.check_left_in(&subject).await?;
         }
         Ok(())
@@ -344,11 +348,11 @@ impl Work {
 
     async fn check_left_in(&self, subject: &Subject) -> Result<()> {
         let name = &self.name;
-        let state = find(&self.client, subject, name).await?;
+        let state = find(self.bus.client(), subject, name).await?;
         let in_hand = state.unacked.saturating_sub(state.waiting);
         let mut left = Vec::new();
         if state.waiting > 0 {
-            let now = self.client.node_time_ms().await?;
+            let now = self.bus.client().node_time_ms().await?;
             let pause = human(Duration::from_millis(state.retry_at_ms.saturating_sub(now)));
             left.push(format!(
                 "{} waiting for a retry (the first is due in {pause})",
@@ -364,7 +368,7 @@ impl Work {
         if left.is_empty() {
             return Ok(());
         }
-        let behind = (self.client.room(subject).await?.head + 1).saturating_sub(state.next_sequence);
+        let behind = (self.bus.room(subject.as_str()).await?.head + 1).saturating_sub(state.next_sequence);
         if behind > 0 {
             left.push(format!("{} not delivered yet", count(behind, "message")));
         }

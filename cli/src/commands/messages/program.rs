@@ -5,14 +5,14 @@ use std::process::{ExitStatus, Output, Stdio};
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
-use unibus_client::{BlobReader, Error, Received, TokioPlatform};
+use unibus_client::{Error, FileReader, Received};
 
 /// The standard input of a program.
 pub enum Input {
     /// The body of a message.
     Body(Bytes),
     /// The file that a message names.
-    File(Box<BlobReader<TokioPlatform>>),
+    File(FileReader),
 }
 
 impl Input {

@@ -76,7 +76,8 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
 
 /// Opens the importer of the new room. A plaintext room works without a usable key store.
 async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
-    with_keys(client, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed()).await
+    with_keys(&bus(client.clone())?, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed())
+        .await
 }
 
 fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {

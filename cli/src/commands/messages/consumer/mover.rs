@@ -1,16 +1,15 @@
 //! `consumer dead move`: publishes dead messages to another room, and acknowledges them where they were.
 
-use prost::Message as _;
-use unibus_client::{Client, DeadLetters, Error, ErrorCode, RoomPublisher};
+use unibus_client::{Client, DeadLetters, Error, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
+use unibus_proto::v1::{DeadMessage, Header, RoomPolicy};
 
 use super::dead::{chosen_messages, letters, read, reason};
 use crate::commands::messages::origin::Origin;
 use crate::exit::{Failure, Result};
-use crate::session::{During, publisher};
+use crate::session::{During, bus, publisher_on};
 
 /// Headers of the messages in the other room.
 const MOVED: Origin = Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
@@ -18,18 +17,14 @@ const REASON: &str = "unibus-moved-reason";
 
 /// Moves messages to one room.
 pub(super) struct Mover<'a> {
-    client: &'a Client,
+    bus: Unibus,
     to: &'a Subject,
     publisher: RoomPublisher,
 }
 
 impl<'a> Mover<'a> {
     /// Checks that the other room may have the messages of these rooms. Nothing is published yet.
-    pub async fn open(
-        client: &'a Client,
-        (rooms, chosen): (&SubjectFilter, &[Subject]),
-        to: &'a Subject,
-    ) -> Result<Self> {
+    pub async fn open(client: &Client, (rooms, chosen): (&SubjectFilter, &[Subject]), to: &'a Subject) -> Result<Self> {
         let step = format!("move the dead letters of {rooms} to {to}");
         let refused = |why: String| Failure::local(format!("{step}: {why}; nothing was changed"));
         if chosen.iter().all(|subject| subject == to) {
@@ -51,14 +46,15 @@ impl<'a> Mover<'a> {
                 return Err(refused(why).remedy("name an encrypted room"));
             }
         }
-        let publisher = publisher(client, to, |publisher| publisher).await?;
-        Ok(Self { client, to, publisher })
+        let bus = bus(client.clone())?;
+        let publisher = publisher_on(&bus, to, |publisher| publisher).await?;
+        Ok(Self { bus, to, publisher })
     }
 
     /// Moves the dead messages of these sequences, or all, and returns their number.
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
         let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
-        let mut letters = letters(self.client, subject, name)?;
+        let mut letters = letters(self.bus.client(), subject, name)?;
         let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
         for (moved, dead) in chosen.iter().enumerate() {
             let one = async {
@@ -90,8 +86,8 @@ impl<'a> Mover<'a> {
                 .remedy(format!("unibusctl explain {subject} {}", dead.sequence)));
         }
         let mut message = found.message;
-        if let Some(file) = message.blob() {
-            message.body = self.copy_file(subject, file).await?.encode_to_vec().into();
+        if let Some(file) = self.bus.file_of(&message)? {
+            message.body = self.copy_file(file).await?.body;
         }
         let key = format!("dead/{}/{name}/{}/{}", message.room_id, dead.sequence, dead.failed_ms);
         let reason = Header { name: REASON.into(), value: reason(dead) };
@@ -106,12 +102,12 @@ impl<'a> Mover<'a> {
         }
     }
 
-    async fn copy_file(&self, subject: &Subject, file: Blob) -> std::result::Result<Blob, Error> {
-        let mut writer = self.client.write_blob(self.to, &file.name).await?;
-        let mut reader = self.client.read_blob(subject, file)?;
+    /// Stores the parts of a file in the other room, and returns the message that names the copy.
+    async fn copy_file(&self, mut reader: FileReader) -> std::result::Result<Message, Error> {
+        let mut writer = self.bus.begin_file(&self.publisher, reader.name()).await?;
         while let Some(part) = reader.next().await? {
             writer.write(&part).await?;
         }
-        writer.finish().await
+        writer.into_message().await
     }
 }

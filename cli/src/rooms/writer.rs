@@ -8,7 +8,7 @@ use unibus_proto::code::Outcome;
 
 use super::room::Room;
 use crate::exit::{Failure, Result};
-use crate::session::publisher;
+use crate::session::publisher_on;
 
 /// Publishers that a room keeps open; beyond that, the one that was used longest ago is closed.
 const WRITERS_MAX: usize = 8;
@@ -98,12 +98,12 @@ impl Room {
     }
 
     /// The shared writer for a time to live, and whether it was opened for this request.
-    pub(super) async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<RoomPublisher>, bool)> {
+    pub async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<RoomPublisher>, bool)> {
         if let Some(writer) = self.writers.lock().get(ttl, None) {
             return Ok((writer, false));
         }
         let set = |publisher: PublisherBuilder<_>| if let Some(ttl) = ttl { publisher.ttl(ttl) } else { publisher };
-        let new = Arc::new(publisher(&self.client, &self.subject, set).await?);
+        let new = Arc::new(publisher_on(&self.bus, &self.subject, set).await?);
         Ok((self.writers.lock().get(ttl, Some(new.clone())).unwrap_or(new), true))
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use unibus_client::e2e::Opened;
-use unibus_client::{Client, Error, ErrorCode, Jobs, Reader, Start, Unibus};
+use unibus_client::{Error, ErrorCode, Jobs, Reader, Start, Unibus};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::Subject;
 
@@ -48,14 +48,15 @@ pub struct Room {
     pub subject: Subject,
     /// True if messages are stored; otherwise they are sent to the current subscribers.
     pub is_stored: bool,
-    pub(super) bus: Unibus,
-    pub(super) client: Client,
-    pub(super) id: RoomId,
+    /// The bus that has opened the room.
+    pub bus: Unibus,
+    /// Its id.
+    pub id: RoomId,
     pub(super) patience: Duration,
     reader: Reader,
     pub(super) writers: Mutex<Writers>,
     /// The workers of earlier requests, which have the room's keys and members loaded.
-    pub(super) workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
+    pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's memory of keys; `None` if only nodes remember them.
     pub(super) keys: Option<Keys>,
     pub(super) long_keys: LongKeys,
@@ -109,7 +110,6 @@ impl Rooms {
             subject: subject.clone(),
             is_stored: found.policy.is_some_and(|policy| policy.persist),
             bus: self.bus.clone(),
-            client: self.bus.client().clone(),
             id,
             patience: self.patience,
             reader: self.bus.reader(),
@@ -138,7 +138,7 @@ impl Rooms {
 impl Room {
     /// The highest sequence that is stored.
     pub async fn head(&self) -> Result<u64> {
-        Ok(self.client.room(self.id).await.during(format!("room {}", self.subject))?.head)
+        Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.head)
     }
 
     /// Up to `count` messages from a position on, as far as they are stored now.
@@ -161,7 +161,7 @@ impl Room {
     /// The sequence of the first of the last `count` messages.
     pub async fn place_of_last(&self, count: u64) -> Result<u64> {
         let mut left = count;
-        let found = self.client.look_back(self.id, |_| {
+        let found = self.bus.look_back(self.id, |_| {
             left -= 1;
             left == 0
         });

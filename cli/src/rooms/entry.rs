@@ -1,4 +1,4 @@
-//! Messages as the gate returns them, rendered once for any number of readers.
+//! Messages as the gate and the MCP server return them, rendered once for any number of readers.
 
 use std::ops::Range;
 

@@ -23,11 +23,6 @@ const DOUBTED_MS: u64 = 30_000;
 /// The most by which the clocks of the gate and the nodes may differ.
 const CLOCKS_MS: u64 = 10 * 60_000;
 
-/// The producer's name for a key. Keys of different tokens are independent.
-pub fn producer_name(token: &str, key: &str) -> String {
-    format!("gate/{token}/{key}")
-}
-
 impl Room {
     /// Publishes one or more messages that may have been published under this key before; then it returns the earlier
     /// answers.
@@ -135,9 +130,10 @@ impl Room {
 
     /// The answers to the messages that were sent under a key at this time or later, as far as they were stored.
     async fn stored_since(&self, key: &str, since_ms: u64) -> Result<Vec<Ack>> {
-        let (producer, since_ms) = (self.client.producer_named(key), since_ms.saturating_sub(CLOCKS_MS));
+        let producer = self.bus.producer_named(key);
+        let since_ms = since_ms.saturating_sub(CLOCKS_MS);
         let mut stored = Vec::new();
-        let searched = self.client.look_back(self.id, |seen| {
+        let searched = self.bus.look_back(self.id, |seen| {
             if seen.producer == producer {
                 let (sequence, time_ms) = (seen.sequence, seen.time_ms);
                 stored.push(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });

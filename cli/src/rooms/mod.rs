@@ -1,0 +1,12 @@
+//! The rooms that a long-running server keeps open. The gate and the MCP server both use them.
+//!
+//! - [`room`] is the state of a room that all requests share;
+//! - [`writer`] publishes, [`tail`] follows, and [`entry`] renders messages;
+//! - [`once`] publishes under an idempotency key, which [`keys`] remembers.
+
+pub mod entry;
+pub mod keys;
+mod once;
+pub mod room;
+pub mod tail;
+pub mod writer;
