@@ -111,6 +111,13 @@ def latency(line):
     return measure
 
 
+def encrypted_share(line):
+    def measure(cluster):
+        plain, encrypted = (cluster.bench(line + kind)["messages_per_second"] for kind in ("", " --encrypted"))
+        return [encrypted, encrypted / plain]
+    return measure
+
+
 def cores_at_work(cluster):
     begun, before = time.monotonic(), cluster.cores()
     cluster.bench("latency --rate 1000/s --size 1024 --warmup 1s --for 10s")
@@ -284,6 +291,9 @@ FIGURES = [
     ("bulk 1 KiB, msg/s", rate(f"publish --size 1024 {FULL}"), 9, [">45000"]),
     ("bulk 16 KiB, msg/s", rate(f"publish --size 16384 {FULL}"), 9, [">6000"]),
     ("one at a time, p50 and p99 in ms", latency("publish --size 1024 --publishers 1 --in-flight 1 --for 5s"), 9, ["<0.8", "<2"]),
+    ("encrypted bulk 1 KiB, msg/s and share of plaintext", encrypted_share(f"publish --size 1024 {FULL}"), 9, [">0", ">0.5"]),
+    ("encrypted one at a time, msg/s and share of plaintext",
+     encrypted_share("publish --size 1024 --publishers 1 --in-flight 1 --for 5s"), 9, [">0", ">0.5"]),
     ("end to end at 5,000/s, p50 and p99 in ms", latency("e2e --rate 5000/s --size 1024 --for 6s"), 9, ["<1.5", "<6"]),
     ("replay 128 B, msg/s", rate("replay --size 128 --count 1000000"), 9, [">500000"]),
     ("fan-out to 1, deliveries/s", rate("fanout --subscribers 1 --size 128 --for 5s", "deliveries_per_second"), 9, [">90000"]),

@@ -151,7 +151,7 @@ fn an_extract_keeps_the_kind_of_keys_and_is_readable_for_its_new_members() {
     node.ok("room member add team.notes notes");
 
     assert_eq!(node.shell(&format!("UNIBUS_CREDENTIALS_FILE=notes.credentials u {READ}")).out, "kept");
-    assert_eq!(json(&node, "room info team.fs2")["keyrings"], false);
+    assert_eq!(json(&node, "room info team.fs2")["keys"], "forward-secret");
 }
 
 #[test]

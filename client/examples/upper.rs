@@ -1,0 +1,18 @@
+//! Serves requests and sends one to itself: `cargo run --example upper`.
+//!
+//! It needs the profile `dev` and the room `rpc.upper`.
+
+use std::time::Duration;
+
+use unibus_client::{Error, Unibus};
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    let bus = Unibus::connect("dev").await?;
+    let service = bus.serve("rpc.upper").await?.parallel(8);
+    tokio::spawn(service.run(|request| async move { str::from_utf8(&request.message.body).map(str::to_uppercase) }));
+
+    let reply = bus.request("rpc.upper", "hello", Duration::from_secs(5)).await?;
+    println!("{}", String::from_utf8_lossy(&reply.message.body));
+    Ok(())
+}
