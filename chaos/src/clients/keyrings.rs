@@ -1,9 +1,6 @@
 //! An encrypted room whose programs have no disk. Kay publishes through a pipeline and changes the members. Lee publishes
 //! one message in each program, reads with replicas that restart, and adds and revokes devices. At the end, a new program
 //! of everybody reads the whole room.
-//!
-//! Megolm and Olm take their randomness from the operating system, so the trace has only the sizes of frames and writes,
-//! which do not depend on it. So nothing here may note or decide by a ciphertext or a session id.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -377,7 +374,6 @@ fn stuck(step: &str, why: impl std::fmt::Display) -> Violation {
 impl Run {
     /// Makes the encrypted room, and starts its clients.
     pub(crate) async fn start_keyrings(&self, plan: &Plan) -> Result<Running, Violation> {
-        self.handle.trace_only_sizes();
         let vault = Box::pin(Vault::make(self, plan.seed)).await.map_err(|error| stuck("set up", error))?;
         let it = vault.clone();
         let clients = self.handle.spawn_in(Domain::HARNESS, async move {

@@ -196,8 +196,7 @@ pub struct Plan {
     /// Free bytes below which nodes refuse messages or entries.
     #[serde(with = "file::SpaceMarksOf")]
     pub space: SpaceMarks,
-    /// Clients without a disk use an encrypted room. Their ciphertext takes its randomness from the operating system, so
-    /// the trace of such a run covers only the sizes of writes, and not their content.
+    /// Clients without a disk use an encrypted room.
     #[serde(default)]
     pub keyrings: bool,
     /// Faults, in order of time.

@@ -30,6 +30,7 @@ use crate::history::record::Recorder;
 use crate::history::{History, Outcome};
 use crate::invariants::{self, Violation};
 use crate::plan::{Fault, Plan, Timed};
+use crate::sim::entropy::SeededEntropy;
 use crate::sim::executor::Domain;
 use crate::sim::grpc::SimPlatform;
 use crate::sim::hub::Endpoint;
@@ -103,6 +104,7 @@ pub fn simulate<F>(seed: u64, trace: Option<&std::path::Path>, scenario: impl Fn
 where
     F: Future<Output = (Result<(), Violation>, Vec<String>, BTreeMap<&'static str, u64>)>,
 {
+    let _entropy = SeededEntropy::new(seed);
     let mut runtime = SimRuntime::with_seed(seed);
     let handle = runtime.handle();
     if let Some(path) = trace

@@ -332,7 +332,7 @@ impl SimFile {
         }
         let mut bytes = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
-        self.disk.trace(Handle::current().trace_of(&bytes));
+        self.disk.trace(hash_bytes(&bytes));
         let mut state = self.disk.shared.lock();
         state.check_space(self.inode, offset + bytes.len() as u64)?;
         state.files.write(self.inode, offset, bytes.freeze());

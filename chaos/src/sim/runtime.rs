@@ -112,16 +112,6 @@ impl Handle {
         state.trace.step(now, step, a, b);
     }
 
-    /// Leaves the content of writes out of the trace from now on.
-    pub(crate) fn trace_only_sizes(&self) {
-        self.shared.lock().trace.only_sizes = true;
-    }
-
-    /// The number by which the trace knows written bytes.
-    pub(crate) fn trace_of(&self, bytes: &[u8]) -> u64 {
-        if self.shared.lock().trace.only_sizes { bytes.len() as u64 } else { super::random::hash_bytes(bytes) }
-    }
-
     /// The panics of tasks so far.
     pub fn panics(&self) -> Vec<TaskPanic> {
         self.shared.lock().panics.clone()

@@ -29,8 +29,6 @@ pub enum Step {
 /// The record of a run.
 #[derive(Debug, Default)]
 pub struct Trace {
-    /// Writes count by their sizes, because their content differs between runs.
-    pub(super) only_sizes: bool,
     hash: u64,
     events: u64,
     last: VecDeque<String>,
