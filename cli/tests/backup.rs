@@ -84,7 +84,10 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     assert_eq!(dev.read("old.short"), numbers(91, 100));
     assert_eq!(dev.read("old.secret"), numbers(1, 30));
     let policies = dev.ok("unibusctl room list 'old.>' | cut -f1,7");
-    assert_eq!(policies, "old.plain\tplaintext,stored\nold.secret\tencrypted,stored\nold.short\tplaintext,stored\n");
+    assert_eq!(
+        policies,
+        "old.plain\tplaintext,stored\nold.secret\tencrypted,stored,history shared\nold.short\tplaintext,stored\n"
+    );
     let first = dev.ok("unibusctl sub old.short --from earliest --count 1 --json");
     for header in ["c.short/91", "admin"] {
         assert!(first.contains(&format!("\"{header}\"")), "{first}");
