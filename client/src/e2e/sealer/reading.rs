@@ -240,8 +240,9 @@ impl<P: Platform> Sealer<P> {
         if has_keyring && message.sequence.0 < since {
             return Ok(format!(
                 "The message was published before {} became a member at sequence {since}. If the room shares its history, ask \
-                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come; to make a consumer \
-                 skip these messages, run: unibusctl consumer reset {subject} NAME --to {since}",
+                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come. To skip these \
+                 messages, first let the consumer finish every job that it can decrypt, because a reset skips all jobs \
+                 before sequence {since}. Then run: unibusctl consumer reset {subject} NAME --to {since}",
                 own.handle
             ));
         }
