@@ -16,7 +16,7 @@ use unibus_proto::id::Handle;
 /// kind is missing or empty, no objects of that kind are removed.
 ///
 /// If the file lists a room or a user but omits one of its settings, that setting is reset to its default. Omitted
-/// settings of a consumer keep their current values.
+/// settings of a consumer, and a room's `forward_secret`, keep their values.
 ///
 /// A user whose access was revoked stays revoked, even if the file lists the user as active, unless you name the user
 /// with --reinstate. If a change cannot be made, the command prints the reason and exits with code 3.

@@ -155,6 +155,23 @@ fn an_extract_keeps_the_kind_of_keys_and_is_readable_for_its_new_members() {
 }
 
 #[test]
+fn export_and_apply_keep_the_kind_of_keys_and_change_it_only_when_the_file_says_so() {
+    let node = Node::start();
+    node.ok("room create team.fs --forward-secret && u room create team.ring && u export > org.toml");
+    let keys = || ["team.fs", "team.ring"].map(|room| json(&node, &format!("room info {room}"))["keys"].clone());
+
+    node.ok("room remove team.fs --yes && u room remove team.ring --yes && u apply org.toml");
+    assert_eq!(keys(), ["forward-secret", "keyrings"]);
+
+    node.ok("export | sed 's/forward_secret = true/retain_age = \"7d\"/' > silent.toml");
+    node.ok("apply silent.toml --remove messages --yes");
+    assert_eq!(keys(), ["forward-secret", "keyrings"]);
+
+    node.ok("export | sed 's/forward_secret = true/forward_secret = false/' > switch.toml && u apply switch.toml");
+    assert_eq!(keys(), ["keyrings", "keyrings"]);
+}
+
+#[test]
 fn sharing_with_somebody_who_is_no_member_is_an_error() {
     let node = Node::start();
     node.ok("room create team.notes && u pub team.notes secret");

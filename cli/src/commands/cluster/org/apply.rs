@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use unibus_client::{Client, Start};
+use unibus_client::{Client, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Right, RoomPolicy};
@@ -31,14 +31,16 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::Withdraw { from, filter, rights } => {
             client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
         }
-        Change::CreateRoom { subject, room } if room.retain_work => {
-            client.create_work_room(&of(subject)?, room.policy()).await.map(drop)
+        Change::CreateRoom { subject, room } => {
+            let settings = room.settings(room.policy());
+            let settings = if room.retain_work { settings.until_acked(true) } else { settings };
+            client.create_room_with(&of(subject)?, settings).await.map(drop)
         }
-        Change::CreateRoom { subject, room } => client.create_room(&of(subject)?, room.policy()).await.map(drop),
         Change::UpdateRoom { subject, room } => {
-            let wanted = room.policy();
-            let change = |known: RoomPolicy| RoomPolicy { sign: known.sign, ..wanted };
-            client.update_work_room(&of::<Subject>(subject)?, room.retain_work, change).await.map(drop)
+            let change = |known: RoomSettings| {
+                room.settings(RoomPolicy { sign: known.policy.sign, ..room.policy() }).until_acked(room.retain_work)
+            };
+            client.update_room_with(&of::<Subject>(subject)?, change).await.map(drop)
         }
         Change::RemoveRoom { subject } => client.remove_room(&of::<Subject>(subject)?).await,
         Change::AddMember { subject, user, role } => {
@@ -94,7 +96,12 @@ impl fmt::Display for Change {
                     "~ room {subject}: {}",
                     crate::commands::rooms::room::retention_words(&room.policy(), room.retain_work)
                 )?;
-                f.write_str(if room.share_history { ", history shared" } else { "" })
+                f.write_str(if room.share_history { ", history shared" } else { "" })?;
+                f.write_str(match room.forward_secret {
+                    Some(true) => ", forward-secret",
+                    Some(false) => ", keyrings",
+                    None => "",
+                })
             }
             Self::RemoveRoom { subject } => write!(f, "- room {subject}, with all messages"),
             Self::AddMember { subject, user, role } => write!(f, "+ member {user} of room {subject}: {}", lower(role)),

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use unibus_client::RoomSettings;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -83,6 +84,10 @@ pub struct Room {
     /// True if later members can read earlier messages.
     #[serde(skip_serializing_if = "is_false")]
     pub share_history: bool,
+    /// True if keys travel only in letters, false for keyrings. If it is not given, a room keeps its kind of keys, and a
+    /// new one gets the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_secret: Option<bool>,
     /// True if messages go once every consumer has acknowledged them.
     #[serde(skip_serializing_if = "is_false")]
     pub retain_work: bool,
@@ -206,6 +211,12 @@ impl Org {
                      shared history or consumers; remove those settings from the file"
                 ));
             }
+            if !room.encrypted && room.forward_secret.is_some() {
+                return Err(format!(
+                    "{step}: the room is plaintext (`encrypted = false`), so it has no keys; remove `forward_secret` \
+                     from the file"
+                ));
+            }
         }
         Ok(org)
     }
@@ -223,12 +234,22 @@ impl Room {
             encrypted: policy.encrypt,
             stored: policy.persist,
             share_history: policy.share_history,
+            forward_secret: None,
             retain_work,
             retain_age: max_age_ms,
             retain_bytes: max_bytes,
             retain_messages: max_messages,
             members: BTreeMap::new(),
             consumers: BTreeMap::new(),
+        }
+    }
+
+    /// Settings with this policy and the room's kind of keys.
+    pub fn settings(&self, policy: RoomPolicy) -> RoomSettings {
+        let settings = RoomSettings::new(policy);
+        match self.forward_secret {
+            Some(forward_secret) => settings.keyrings(!forward_secret),
+            None => settings,
         }
     }
 

@@ -181,7 +181,8 @@ impl Differ<'_> {
             ));
             return;
         }
-        if known.policy() == wanted.policy() && known.retain_work == wanted.retain_work {
+        let keeps_keys = wanted.forward_secret.is_none_or(|wanted| wanted == known.forward_secret.unwrap_or(false));
+        if known.policy() == wanted.policy() && known.retain_work == wanted.retain_work && keeps_keys {
             return;
         }
         // 0 is no bound.
@@ -351,6 +352,7 @@ mod tests {
             ("[grants.bob]\n\">\" = [\"read\"]".into(), "read"),
             ("[rooms.\"ops..log\"]".into(), "rooms"),
             ("[rooms.ops]\nretain_age = \"7 days\"".into(), "7 days"),
+            ("[rooms.ops]\nencrypted = false\nforward_secret = true".into(), "has no keys"),
             ("[rooms.ops]\nstored = false\nretain_messages = 5".into(), "rooms.\"ops\""),
         ] {
             let error = Org::parse(&text).unwrap_err();

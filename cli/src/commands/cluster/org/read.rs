@@ -45,7 +45,9 @@ fn user_of(user: &v1::User) -> Result<User> {
 }
 
 async fn room_of(client: &Client, room: &v1::Room, is_read: bool) -> Result<Room> {
-    let found = Room::of(room.policy.unwrap_or_default(), room.until_acked);
+    let policy = room.policy.unwrap_or_default();
+    let forward_secret = (policy.encrypt && !room.keyrings).then_some(true);
+    let found = Room { forward_secret, ..Room::of(policy, room.until_acked) };
     if !is_read {
         return Ok(found);
     }
