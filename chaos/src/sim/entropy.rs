@@ -4,6 +4,8 @@
 //! seeds itself through the C library's `getrandom`. So this program defines the function itself: on the thread of a
 //! simulation it answers from the seed, and on every other thread it asks the kernel.
 
+#![expect(clippy::disallowed_methods, reason = "this is where the thread's generator gets its seed")]
+
 use std::cell::RefCell;
 use std::ffi::{c_uint, c_void};
 use std::hash::RandomState;
