@@ -2,6 +2,8 @@
 //!
 //! It needs the profile `dev` and the room `rpc.upper`.
 
+#![allow(clippy::disallowed_methods, reason = "an application runs on Tokio directly")]
+
 use std::time::Duration;
 
 use unibus_client::{Error, Unibus};
