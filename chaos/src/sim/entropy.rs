@@ -34,7 +34,8 @@ impl Drop for SeededEntropy {
 
 fn draw_from(stream: Option<Random>) {
     // Both draw bytes when a thread first uses them, which must not shift the stream of that thread's first run.
-    let (mut generator, _) = (rand::rng(), RandomState::new());
+    let mut generator = rand::rng();
+    let _ = RandomState::new();
     STREAM.set(stream);
     generator.reseed().expect("the kernel has random bytes");
 }
@@ -76,7 +77,9 @@ mod tests {
 
     #[test]
     fn the_threads_generator_follows_the_seed_only_during_a_run() {
-        let (first, second, other) = (draw_with(1), draw_with(1), draw_with(2));
+        let first = draw_with(1);
+        let second = draw_with(1);
+        let other = draw_with(2);
         assert!(first.0 == second.0 && first.0 != other.0);
         assert_ne!(first.1[0], second.1[0]);
     }

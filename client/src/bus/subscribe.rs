@@ -153,7 +153,7 @@ struct Left {
 /// A wait for the next item, which returns the subscription with it.
 type Waiting = BoxFuture<'static, (Box<Subscription<TokioPlatform>>, Option<Result<Item, Error>>)>;
 
-/// What a reader does next.
+/// The next step of a reader.
 #[allow(clippy::large_enum_variant, reason = "items are the common case")]
 enum Next {
     Return(Option<Result<(Item, Option<Refusal>), Error>>),

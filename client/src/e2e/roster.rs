@@ -125,8 +125,9 @@ impl Roster {
 
     /// The fingerprint of a user's key if they were a member right after an event.
     pub fn member_after(&self, user: &Handle, event: &[u8; 32]) -> Option<[u8; 32]> {
-        let (_, fingerprint) = (*at(self.tenures.get(user)?, self.heights.get(event)? + 1)?)?;
-        Some(fingerprint)
+        let height = self.heights.get(event)? + 1;
+        let tenure = *at(self.tenures.get(user)?, height)?;
+        tenure.map(|(_, fingerprint)| fingerprint)
     }
 
     /// The height of the next event.

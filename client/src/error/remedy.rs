@@ -1,4 +1,4 @@
-//! What a caller can do about an error: whether to retry, whether the call took effect, and how to repair the cause.
+//! Tells the caller of a failed call whether to retry, whether the call took effect, and how to repair the cause.
 
 use unibus_proto::code::{Outcome, Retry};
 

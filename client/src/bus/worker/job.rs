@@ -33,7 +33,7 @@ pub struct JobError {
     pub(super) detail: Option<String>,
 }
 
-/// What a worker does with a job whose handler has failed.
+/// The treatment of a job whose handler has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Retry,
