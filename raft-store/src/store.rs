@@ -167,10 +167,7 @@ impl<E: Env> Store<E> {
             Purpose::Append(group) => (StreamKind::Replication, group.group),
             Purpose::Control(group) => (StreamKind::Heartbeat, group.group),
             Purpose::Snapshot(group) => (StreamKind::Snapshot, group.group),
-            Purpose::Repair(_) => {
-                tracing::warn!(%peer, "a node is fetching intact copies of its damaged data");
-                return drop(self.0.repair.serve(duplex).await);
-            }
+            Purpose::Repair(_) => return self.serve_repair(peer, duplex).await,
             Purpose::Heartbeats(_) => return self.serve_heartbeats(peer, duplex).await,
             Purpose::Logs(_) => return self.serve_logs(peer, duplex).await,
             Purpose::Node(_) | Purpose::Ephemeral(_) | Purpose::Formation(_) | Purpose::Join(_) => return,
@@ -211,6 +208,18 @@ impl<E: Env> Store<E> {
                 tracing::debug!(%peer, %error, "raft stream ended");
             }
         }
+    }
+
+    /// Supplies a peer from this node's files. The newest bytes of a quiet shard may be in memory only, so they are
+    /// written first.
+    async fn serve_repair(&self, peer: NodeId, duplex: Duplex<E::Net>) {
+        tracing::warn!(%peer, "a node is fetching intact copies of its damaged data");
+        for group in self.0.groups.values() {
+            if let Err(error) = group.0.replica.segments.write_all().await {
+                tracing::warn!(group = %group.id(), %error, "the newest segment bytes cannot be written for a repair");
+            }
+        }
+        self.0.repair.serve(duplex).await.ok();
     }
 
     /// Answers a peer's questions about its own log.

@@ -34,12 +34,24 @@ impl<E: Env> Peer<E> {
 
     /// Asks the node for data. Returns `None` if it does not have it, or no longer.
     pub async fn ask(&mut self, want: Want) -> Result<Option<Bytes>, NetError> {
-        let asked = async {
-            self.tx.send(vec![RepairRequest { want: Some(want) }.encode_to_vec().into()]).await?;
-            let response: RepairResponse = decode(self.rx.recv().await?)?;
-            Ok(response.found.then_some(response.data))
-        };
-        let silent = || NetError::Unreachable(format!("node {} did not answer in time", self.node));
-        timeout::<E, _>(PATIENCE, asked).await.ok_or_else(silent)?
+        Ok(self.ask_all(vec![want]).await?.pop().flatten())
+    }
+
+    /// Asks for several pieces in one round trip, and returns the answers in the same order.
+    pub async fn ask_all(&mut self, wants: Vec<Want>) -> Result<Vec<Option<Bytes>>, NetError> {
+        let node = self.node;
+        let silent = || NetError::Unreachable(format!("node {node} did not answer in time"));
+        let count = wants.len();
+        for want in wants {
+            let request = RepairRequest { want: Some(want) }.encode_to_vec().into();
+            timeout::<E, _>(PATIENCE, self.tx.send(vec![request])).await.ok_or_else(silent)??;
+        }
+        let mut answers = Vec::with_capacity(count);
+        while answers.len() < count {
+            let frame = timeout::<E, _>(PATIENCE, self.rx.recv()).await.ok_or_else(silent)??;
+            let response: RepairResponse = decode(frame)?;
+            answers.push(response.found.then_some(response.data));
+        }
+        Ok(answers)
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use unibus_proto::id::GroupId;
 use unibus_proto::peer::SegmentWant;
 use unibus_proto::peer::repair_request::Want;
@@ -19,11 +20,32 @@ use crate::store::group_dir;
 
 /// Largest number of blocks that are reconstructed together; each one multiplies the combinations.
 const UNKNOWN_MAX: usize = 4;
+/// Segments that are repaired at a time.
+const SEGMENTS_AT_ONCE: usize = 8;
+/// Blocks that are asked for without waiting for an answer, so that a distant node's round trip does not set the pace.
+const BLOCKS_AT_ONCE: usize = 16;
 
 /// The hash of a block.
 pub(super) type Hash = [u8; 32];
 
 impl<E: Env> Repair<E> {
+    /// Repairs several segments at a time: the other nodes keep dropping old ones, so a slow repair never catches up.
+    /// Returns false if no node has the missing data of one of them. The others are repaired all the same, because a
+    /// newer state mostly needs them too.
+    pub(crate) async fn segments(&self, group: GroupId, entries: &[SegmentEntry]) -> Result<bool, StoreError> {
+        // A loop, since the compiler could not prove that a closure's future is `Send`.
+        let mut repairs = Vec::with_capacity(entries.len());
+        for entry in entries {
+            repairs.push(self.segment(group, entry));
+        }
+        let mut repairs = futures::stream::iter(repairs).buffer_unordered(SEGMENTS_AT_ONCE);
+        let mut are_whole = true;
+        while let Some(is_whole) = repairs.next().await {
+            are_whole &= is_whole?;
+        }
+        Ok(are_whole)
+    }
+
     /// Repairs a segment. Returns false if no node has the missing data.
     pub async fn segment(&self, group: GroupId, entry: &SegmentEntry) -> Result<bool, StoreError> {
         let what = format!("segment {} of group {group}", entry.id);
@@ -65,16 +87,13 @@ impl<E: Env> Repair<E> {
             },
         };
         let wrong: Vec<usize> = (0..right.len()).filter(|at| own.get(*at) != Some(&right[*at])).collect();
-        for at in &wrong {
-            let offset = *at as u64 * BLOCK_BYTES;
-            let length = BLOCK_BYTES.min(entry.length - offset);
-            let want = SegmentWant { group: group.0, segment: entry.id, offset, length };
-            let block = match combined.remove(at) {
-                Some(block) => Some(block),
-                None => block(want, &right[*at], peers).await,
-            };
-            let Some(block) = block else { return Ok(None) };
-            file.write_at(offset, vec![block]).await.map_err(io_at("write", &path))?;
+        for some in wrong.chunks(BLOCKS_AT_ONCE) {
+            let unknown = some.iter().copied().filter(|at| !combined.contains_key(at)).collect();
+            let mut fetched = blocks(group, entry, unknown, &right, peers).await;
+            for at in some {
+                let Some(block) = combined.remove(at).or_else(|| fetched.remove(at)) else { return Ok(None) };
+                file.write_at(*at as u64 * BLOCK_BYTES, vec![block]).await.map_err(io_at("write", &path))?;
+            }
         }
         if entry.sealed {
             file.set_len(entry.length).await.map_err(io_at("cut", &path))?;
@@ -138,14 +157,12 @@ async fn combine<E: Env>(
         if unknown.len() == UNKNOWN_MAX {
             return None;
         }
-        let offset = at as u64 * BLOCK_BYTES;
-        let length = BLOCK_BYTES.min(entry.length - offset);
-        let want = SegmentWant { group: group.0, segment: entry.id, offset, length };
-        let mut copies: Vec<Bytes> = own.read_at(offset, length as usize).await.into_iter().collect();
+        let want = block_of(group, entry, at);
+        let mut copies: Vec<Bytes> = own.read_at(want.offset, want.length as usize).await.into_iter().collect();
         for peer in &mut *peers {
             copies.extend(peer.ask(Want::Part(want)).await.ok().flatten());
         }
-        copies.retain(|copy| copy.len() as u64 == length);
+        copies.retain(|copy| copy.len() as u64 == want.length);
         if copies.is_empty() {
             return None;
         }
@@ -156,14 +173,26 @@ async fn combine<E: Env>(
     Some((hashes, unknown.iter().map(|block| block.at).zip(blocks).collect()))
 }
 
-/// Fetches the block with this hash from any node that has it.
-async fn block<E: Env>(want: SegmentWant, hash: &Hash, peers: &mut [Peer<E>]) -> Option<Bytes> {
+/// Fetches the blocks `missing`, each from any node whose copy has the `right` hash. Leaves out those that none has.
+async fn blocks<E: Env>(
+    group: GroupId,
+    entry: &SegmentEntry,
+    mut missing: Vec<usize>,
+    right: &[Hash],
+    peers: &mut [Peer<E>],
+) -> BTreeMap<usize, Bytes> {
+    let mut found = BTreeMap::new();
     for peer in peers {
-        if let Ok(Some(block)) = peer.ask(Want::Part(want)).await
-            && blake3::hash(&block).as_bytes() == hash
-        {
-            return Some(block);
-        }
+        let wants = missing.iter().map(|at| Want::Part(block_of(group, entry, *at))).collect();
+        let answers = peer.ask_all(wants).await.unwrap_or_default();
+        let blocks = missing.iter().zip(answers).filter_map(|(at, block)| Some((*at, block?)));
+        found.extend(blocks.filter(|(at, block)| blake3::hash(block).as_bytes() == &right[*at]));
+        missing.retain(|at| !found.contains_key(at));
     }
-    None
+    found
+}
+
+fn block_of(group: GroupId, entry: &SegmentEntry, at: usize) -> SegmentWant {
+    let offset = at as u64 * BLOCK_BYTES;
+    SegmentWant { group: group.0, segment: entry.id, offset, length: BLOCK_BYTES.min(entry.length - offset) }
 }

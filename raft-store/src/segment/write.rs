@@ -110,11 +110,7 @@ impl<E: Env> Segments<E> {
             if self.ledger().unwritten_bytes() < WRITE_BYTES_MIN.min(self.tail_bytes_max) {
                 return Ok(());
             }
-            let written = {
-                let _turn = self.writer.turn.lock().await;
-                self.write_out().await
-            };
-            match written {
+            match self.write_all().await {
                 Err(error) if is_full(&error) => {
                     lock(&self.writer.state).note_full(&error)?;
                     if self.ledger().unwritten_bytes() <= UNWRITTEN_BYTES_MAX {
@@ -128,6 +124,12 @@ impl<E: Env> Segments<E> {
                 }
             }
         }
+    }
+
+    /// Writes out all appended bytes, however few, without syncing them.
+    pub(crate) async fn write_all(&self) -> io::Result<()> {
+        let _turn = self.writer.turn.lock().await;
+        self.write_out().await
     }
 
     /// Stops waiting for space, because the store stops.

@@ -193,10 +193,26 @@ impl<E: Env> Opening<'_, E> {
             let damaged = damaged.filter(|entry| mended.insert(entry.id));
             let Some((repair, entry)) = self.repair.zip(damaged) else { return loaded };
             tracing::warn!(group = %self.owner.group, %damage, "a segment is fetched from the other nodes");
-            if !repair.early(repair.segment(self.owner.group, entry)).await? {
+            let mut wanted = self.incomplete(manifest).await?;
+            wanted.retain(|other| mended.insert(other.id));
+            wanted.insert(0, *entry);
+            if !repair.early(Box::pin(repair.segments(self.owner.group, &wanted))).await? {
                 return loaded;
             }
         }
+    }
+
+    /// The segments whose files are missing or too short, oldest first.
+    async fn incomplete(&self, manifest: &[SegmentEntry]) -> Result<Vec<SegmentEntry>, StoreError> {
+        let mut incomplete = Vec::new();
+        for entry in manifest {
+            match open_whole(self.env, &segment_path(self.segments_dir, entry.id), entry.length).await {
+                Ok(_) => {}
+                Err(StoreError::Damaged(_)) => incomplete.push(*entry),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(incomplete)
     }
 
     async fn discard(&self, data: &SnapshotData, damage: &Damage) -> Result<(), StoreError> {
