@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the sweep is outside the simulation: real processes, real time")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -151,9 +152,14 @@ pub fn run_one(which: [&str; 2], sim: &Sim) -> Result<Output, String> {
     command.arg("sim").args(which).args(sim.arguments().split_whitespace());
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = child.map_err(|error| format!("start a child: {error}"))?;
+    // Both pipes are read meanwhile: a child that logs much would wait for ever on a full one.
+    let stdout = read_aside(child.stdout.take());
+    let stderr = read_aside(child.stderr.take());
     let began = Instant::now();
-    // The output is small until the process ends, so the pipes do not fill up meanwhile.
-    while child.try_wait().map_err(|error| format!("wait for a child: {error}"))?.is_none() {
+    loop {
+        if let Some(status) = child.try_wait().map_err(|error| format!("wait for a child: {error}"))? {
+            return Ok(Output { status, stdout: stdout()?, stderr: stderr()? });
+        }
         if began.elapsed() > PATIENCE {
             child.kill().map_err(|error| format!("kill a child: {error}"))?;
             let _ = child.wait();
@@ -161,5 +167,13 @@ pub fn run_one(which: [&str; 2], sim: &Sim) -> Result<Output, String> {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    child.wait_with_output().map_err(|error| format!("read a child's output: {error}"))
+}
+
+/// Reads a pipe to its end on another thread. The returned function waits for the bytes.
+fn read_aside(pipe: Option<impl Read + Send + 'static>) -> impl FnOnce() -> Result<Vec<u8>, String> {
+    let reader = std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        pipe.map_or(Ok(0), |mut pipe| pipe.read_to_end(&mut bytes)).map(|_| bytes)
+    });
+    move || reader.join().expect("reading does not panic").map_err(|error| format!("read a child's output: {error}"))
 }

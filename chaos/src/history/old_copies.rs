@@ -25,7 +25,8 @@ pub struct Start {
 pub enum Outcome {
     /// The node takes no part, and reports that its copy is older.
     Refused,
-    /// A node reports a conflict between what it has committed and what others have.
+    /// A node reports a conflict between what it has committed and what others have, or the copy is refused after it
+    /// has taken part.
     Conflict,
     /// No node objects.
     Accepted {

@@ -72,13 +72,16 @@ impl Run {
     async fn outcome(&self, id: NodeId) -> Outcome {
         let cluster = &self.cluster;
         let (mut waited, mut together, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+        let mut has_joined = false;
         while waited < WAIT_MAX && together < DECIDED && ready < SETTLED {
             let reasons = |id: NodeId| cluster.node(id).map(|node| node.not_ready());
             let all: Vec<_> = cluster.ids().into_iter().map(reasons).collect();
             let says = |what: &str| all.iter().flatten().flatten().any(|reason| reason.contains(what));
             if reasons(id).iter().flatten().any(|reason| reason.contains("older copy")) {
-                return Outcome::Refused;
+                // A copy that is refused only at a later start has written a second history with the others.
+                return if has_joined { Outcome::Conflict } else { Outcome::Refused };
             }
+            has_joined |= reasons(id).is_some_and(|reasons| reasons.is_empty());
             if says("conflict") {
                 return Outcome::Conflict;
             }
