@@ -387,10 +387,12 @@ impl Messages {
         let Some(mut opener) = self.opener.take() else { return };
         let items = std::mem::take(&mut self.received);
         let step = async move {
-            opener.open_ahead(&items).await;
-            let mut opened = Vec::with_capacity(items.len());
+            let count = opener.open_first(&items, TOGETHER_MAX / 2).await;
+            let mut opened = Vec::with_capacity(count);
             let mut items = items.into_iter();
-            while let Some(item) = items.next() {
+            while opened.len() < count
+                && let Some(item) = items.next()
+            {
                 match opener.open(item.clone()).await {
                     Ok((Item::Message(message), Some(refusal))) => {
                         opened.push((Item::Message(Received { body: Bytes::new(), ..message }), Some(refusal)));
@@ -402,7 +404,7 @@ impl Messages {
                     }
                 }
             }
-            Left { opener, opened, rest: Vec::new(), failed: None }
+            Left { opener, opened, rest: items.collect(), failed: None }
         };
         self.step = Some(step.boxed());
     }

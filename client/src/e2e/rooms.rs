@@ -10,7 +10,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
-use super::sealer::Purpose;
+use super::sealer::{Ahead, Purpose};
 use super::{Refusal, Sealer};
 use crate::transport::platform::Platform;
 use crate::{Ack, Error, ErrorCode, Item, Message, Publisher, Received, Situation, TokioPlatform};
@@ -80,12 +80,14 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.
     plain: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
+    /// The next items that other cores are opening, with their number.
+    begun: Option<(usize, Ahead)>,
 }
 
 impl<P: Platform> Opener<P> {
     /// Creates an opener. Nothing is sent yet.
     pub fn new(sealer: Sealer<P>) -> Self {
-        Self { sealer, plain: BTreeMap::new(), has_opened: false }
+        Self { sealer, plain: BTreeMap::new(), has_opened: false, begun: None }
     }
 
     /// Prepares to receive the keys of an encrypted room before its messages arrive. The keys of a wildcard filter's
@@ -103,6 +105,15 @@ impl<P: Platform> Opener<P> {
         }
     }
 
+    /// Fails if the keys of a message's room travel in letters, and this program has no key store for them.
+    pub(crate) async fn require_store(&self, message: &Received) -> Result<(), Error> {
+        let Ok(subject) = message.subject.parse() else { return Ok(()) };
+        match self.sealer.resolve(&subject).await {
+            Err(error) if error.situation == Situation::KeyStore && !error.is_transient() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether a message is known to need no opening. A room can become encrypted, and workers are not shown that
     /// change, so a body that looks sealed is never passed on without a lookup.
     fn is_plain(&self, message: &Received) -> bool {
@@ -111,11 +122,33 @@ impl<P: Platform> Opener<P> {
 
     /// Does the slow part for many items at once, on all cores. Each item must still be [opened](Self::open).
     pub async fn open_ahead(&self, items: &[Item]) {
+        self.sealer.open_ahead(self.sealed(items)).await;
+    }
+
+    /// Like [`open_ahead`](Self::open_ahead), but only for the first items, whose number it returns. Other cores go on
+    /// with the rest while the caller uses these, and the next call is to begin with that rest.
+    pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
+        let (count, ahead) = match self.begun.take() {
+            Some((count, ahead)) => (count.min(items.len()), ahead),
+            None => {
+                let count = count_max.min(items.len());
+                (count, self.sealer.begin_ahead(self.sealed(&items[..count])).await)
+            }
+        };
+        let rest = &items[count..items.len().min(count + count_max)];
+        if !rest.is_empty() {
+            self.begun = Some((rest.len(), self.sealer.begin_ahead(self.sealed(rest)).await));
+        }
+        self.sealer.take_ahead(ahead).await;
+        count
+    }
+
+    fn sealed<'a>(&self, items: &'a [Item]) -> Vec<&'a Received> {
         let sealed = items.iter().filter_map(|item| match item {
             Item::Message(message) if !self.is_plain(message) => Some(message),
             _ => None,
         });
-        self.sealer.open_ahead(sealed).await;
+        sealed.collect()
     }
 
     /// Opens an item. Also returns the reason why its message cannot be read, or why a change of members is not

@@ -44,6 +44,7 @@ use reading::Absent;
 use tickets::Tickets;
 use writer::Writer;
 
+pub(crate) use ahead::Ahead;
 pub use backup::{BackupStatus, Restored};
 pub use giving::SharedKeyrings;
 pub use history::GivenHistory;

@@ -80,26 +80,40 @@ impl<P: Platform> Sealer<P> {
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
-        let (keyring, ticket) = match self.find_ticket(&mut state.tickets, message, sealed).await? {
-            Ok(found) => found,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
+        let found = self.find_ticket(&mut state.tickets, message, sealed).await?;
+        Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
+    }
+
+    /// Loads the session of a message if that needs no call, and returns whether it did.
+    pub(super) fn load_carried_ticket(&self, state: &mut State, message: &Received, sealed: &SealedBody) -> bool {
+        let id = <[u8; 32]>::try_from(&sealed.keyring_id[..]).ok().filter(|_| !sealed.ticket.is_empty());
+        let keyring = id.and_then(|id| state.tickets.keyrings.get(&id).cloned());
+        keyring.is_some_and(|keyring| self.load_session(state, message, sealed, (&keyring, &sealed.ticket)).is_ok())
+    }
+
+    fn load_session(
+        &self,
+        state: &mut State,
+        message: &Received,
+        sealed: &SealedBody,
+        (keyring, ticket): (&Keyring, &Bytes),
+    ) -> Result<(), Refusal> {
         let is_senders =
             keyring.terms().device_id == message.device.0[..] && keyring.locked.verified.room == message.room_id;
-        let opened = keyring.session(self.client.cluster_id(), &sealed.session_id, &ticket);
-        let (true, Ok(mut session)) = (is_senders, opened) else { return Ok(Err(Refusal::BadCert)) };
+        let opened = keyring.session(self.client.cluster_id(), &sealed.session_id, ticket);
+        let (true, Ok(mut session)) = (is_senders, opened) else { return Err(Refusal::BadCert) };
 
         let name = session_name(message, sealed);
         if let Some(known) = state.openings.get_mut(&name) {
             known.extend(session);
-            return Ok(Ok(()));
+            return Ok(());
         }
         if state.tickets.has_dropped {
             session.seen_from = message.sequence.0;
         }
         state.tickets.sessions.push_back(name.clone());
         state.openings.insert(name, session);
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// The keyring and the ticket of a message, from memory and the message itself, or else from nodes.
