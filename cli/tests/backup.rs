@@ -109,7 +109,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");
     refused("unibusctl backup extract kept c.short --at yesterday --as old.gone", "found no backup of that name");
     dev.ok("unibusctl room remove c.secret --yes");
-    refused("unibusctl backup extract kept c.secret --as old.gone", "found no such room in the cluster any more");
+    refused("unibusctl backup extract kept c.secret --as old.gone", "but it was removed");
     let folder = dev.home.path().join("kept");
     let (backups, _lock) = BackupDir::create(&folder).unwrap();
     let (_, mut record) = backups.load(None).unwrap();

@@ -77,6 +77,17 @@ fn a_named_profile_wins_over_the_environment_and_the_default_profile_loses() {
 }
 
 #[test]
+fn a_service_without_a_disk_is_told_about_forward_secret_rooms() {
+    let node = with_service();
+    node.ok("room create team.letters --forward-secret && u room create rpc.echo --ephemeral");
+    fails(&node, "u service new billing --room team.letters --room rpc.echo", 0, "team.letters is forward-secret");
+
+    let switch = "u request rpc.echo one && u room update rpc.echo --forward-secret";
+    let script = format!("svc reply rpc.echo -- cat & {switch} && ! u request rpc.echo two --timeout 3s && wait $!");
+    fails(&node, &script, 1, "UNIBUS_KEY_STORE");
+}
+
+#[test]
 fn service_new_changes_nothing_on_bad_input() {
     let node = Node::start();
     node.ok("room create jobs.in");

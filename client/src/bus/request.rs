@@ -1,31 +1,35 @@
 //! Concurrent requests. All requests to a room share one *line*: a publisher, and a subscription whose task hands each
 //! answer to the request that waits for it. The protocol is described in [`crate::request`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, WeakShared};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::code::Outcome;
-use unibus_proto::id::{RequestId, RoomId};
+use unibus_proto::id::{DeviceId, RequestId, RoomId};
 use unibus_proto::subject::Subject;
 
 use super::{Unibus, filter_of, room_id, subject};
 use crate::bus::requester::{ASK, Exchange, Heard, REQUEST, find_replier, heard, put_question, unless_repeatable};
-use crate::e2e::Opener;
+use crate::e2e::{Opener, Refusal};
 use crate::transport::link::Watch;
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{
-    Client, Error, ErrorCode, Item, Message, Reply, RoomPublisher, Start, SubscribeOptions, Subscription, TokioPlatform,
+    Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Start, SubscribeOptions, Subscription,
+    TokioPlatform,
 };
 
 /// Time without a request after which a line is closed. An open line receives all messages of its room.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Interval at which a line checks whether it is still needed, and whether its room has got a consumer.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Devices with unreadable requests that a listener remembers.
+const UNREADABLE_MAX: usize = 1_024;
 
 type Opening = BoxFuture<'static, Result<Arc<Line>, Error>>;
 
@@ -72,7 +76,13 @@ pub(super) struct Listener {
     room: RoomId,
     subscription: Subscription<TokioPlatform>,
     opener: Opener,
+    /// Told about requests that cannot be read.
+    pub on_unreadable: Option<Observer>,
+    /// The devices whose last request could not be read. A requester repeats itself, and is reported only once.
+    unreadable: BTreeSet<DeviceId>,
 }
+
+type Observer = Box<dyn FnMut(&Received, Error) + Send>;
 
 impl Unibus {
     /// Sends a request to one free replier of a room, and waits up to `patience` for the answer. Any number of
@@ -310,7 +320,7 @@ impl Listener {
         let opener = Opener::new(bus.keys());
         let filter = filter_of(subject);
         let subscription = bus.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
-        Ok(Self { room, subscription, opener })
+        Ok(Self { room, subscription, opener, on_unreadable: None, unreadable: BTreeSet::new() })
     }
 
     /// Returns the next readable message that belongs to a request. Not cancel safe.
@@ -319,15 +329,36 @@ impl Listener {
             let item = self.subscription.next().await.ok_or_else(subscription_ended)??;
             match self.opener.open(item).await {
                 Ok((Item::Message(message), None)) if message.room_id == self.room => {
+                    self.unreadable.remove(&message.device);
                     if let Some(heard) = heard(message) {
                         return Ok(heard);
                     }
                 }
+                Ok((Item::Message(message), Some(refusal))) => self.note_unreadable(message, refusal).await?,
                 Err(error) if !error.is_transient() => return Err(error),
                 // The protocol repeats a message that is lost here.
                 _ => {}
             }
         }
+    }
+
+    /// Reports a request that cannot be read, and fails if this program can never read any.
+    async fn note_unreadable(&mut self, message: Received, refusal: Refusal) -> Result<(), Error> {
+        let is_request = [ASK, REQUEST].into_iter().any(|kind| message.header(kind).is_some());
+        if self.unreadable.len() == UNREADABLE_MAX {
+            self.unreadable.clear();
+        }
+        if !is_request || !self.unreadable.insert(message.device) {
+            return Ok(());
+        }
+        if refusal == Refusal::KeyPending {
+            self.opener.require_store(&message).await?;
+        }
+        let message = Received { body: Bytes::new(), ..message };
+        if let Some(observer) = &mut self.on_unreadable {
+            observer(&message, Error::unreadable(&message, refusal));
+        }
+        Ok(())
     }
 }
 

@@ -126,6 +126,20 @@ impl Service {
         Self { requests_max: requests, ..self }
     }
 
+    /// Calls `observer` when a request cannot be decrypted or verified, and so stays unanswered. It gets the request
+    /// without a body, and the reason. A requester is reported again only after one of its requests was readable.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let service = bus.serve("rpc.upper").await?.on_unreadable(|request, why| eprintln!("{}: {why}", request.user));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn on_unreadable(mut self, observer: impl FnMut(&Received, Error) + Send + 'static) -> Self {
+        self.listener.on_unreadable = Some(Box::new(observer));
+        self
+    }
+
     /// Calls `handler` for each request, in a task of its own, and sends the result to the requester. Returns the
     /// number of answered requests once the [limit](Self::limit) is reached, or an error if the room can no longer be
     /// used.

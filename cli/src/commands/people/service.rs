@@ -8,6 +8,7 @@ use unibus_client::{Client, ErrorCode};
 use unibus_proto::files::{CredentialBundle, Identity};
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomRole, UserRole, UserStatus};
 
 use super::identity::fill;
@@ -36,7 +37,7 @@ async fn new(session: &Session, args: &ServiceNewArgs, out: Output) -> Result<()
     };
     let file = file.as_deref();
     let earlier = file.map(|path| earlier_bundle(session, args, path)).transpose()?.flatten();
-    check_rooms(client, &args.rooms).await?;
+    let forward_secret = check_rooms(client, &args.rooms).await?;
     let user_exists = check_user(client, args, earlier.as_ref()).await?;
 
     // The keys are on disk before the user exists, so that an interruption cannot leave a user without keys.
@@ -57,7 +58,14 @@ async fn new(session: &Session, args: &ServiceNewArgs, out: Output) -> Result<()
 
     let joined = join(client, args, &mut bundle, file).await;
     let roles = joined.map_err(|failure| interrupted(failure.partly(), args, &bundle, file, out))?;
-    report(args, &bundle, &roles, file, user_exists, out)
+    report(args, &bundle, &roles, file, user_exists, out)?;
+    for subject in forward_secret {
+        out.talk(format!(
+            "warning: room {subject} is forward-secret, so the credentials alone are not enough to use it. Set \
+             UNIBUS_KEY_STORE to a directory that outlives the service, or run: unibusctl room update {subject} --keyrings"
+        ));
+    }
+    Ok(())
 }
 
 /// The bundle that an earlier run wrote for this service; `None` if the file does not exist.
@@ -85,13 +93,15 @@ fn shares_certificate(ours: &str, theirs: &str) -> bool {
     certificates.filter_map(|rest| rest.split_once("-----END")).any(|(digits, _)| theirs.contains(digits))
 }
 
-/// Checks that the caller can add a member to each room, before anything is changed.
-async fn check_rooms(client: &Client, rooms: &[Membership]) -> Result<()> {
+/// Checks that the caller can add a member to each room, before anything is changed. Returns the forward-secret ones.
+async fn check_rooms<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec<&'a Subject>> {
+    let mut forward_secret = Vec::new();
     for (index, Membership { subject, .. }) in rooms.iter().enumerate() {
         if rooms[..index].iter().any(|earlier| earlier.subject == *subject) {
             return Err(Failure::usage(format!("--room: found {subject} twice, expected each room once")));
         }
-        let role = client.room(subject).await.during(format!("room {subject}"))?.own_role();
+        let room = client.room(subject).await.during(format!("room {subject}"))?;
+        let role = room.own_role();
         if role != RoomRole::Admin {
             let message = format!("room {subject}: your role is {}, expected admin", role_name(role));
             return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy(format!(
@@ -99,8 +109,11 @@ async fn check_rooms(client: &Client, rooms: &[Membership]) -> Result<()> {
                  {subject} NAME"
             )));
         }
+        if room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings {
+            forward_secret.push(subject);
+        }
     }
-    Ok(())
+    Ok(forward_secret)
 }
 
 /// Checks that the name is free or belongs to the bundle of an earlier run, and returns whether the user exists.

@@ -156,8 +156,8 @@ async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
     // Its roster proves who may have sealed what.
     match client.room(saved.id).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {
-            let why = "the room is encrypted, so it must still exist with you as a member, but found no such room in \
-                       the cluster any more";
+            let why = "the room is encrypted, so it must still exist with you as a member, but it was removed (a new \
+                       room under the same subject is another room), or you are no longer a member";
             return Err(Failure::of_code(error.code, why).remedy(WHOLE));
         }
         there => there.during("get room")?,
@@ -205,7 +205,7 @@ async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>>
             None => opened.push(message),
             Some(refusal) => {
                 let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
-                return Err(Failure::of_code(ErrorCode::Corrupt, why).remedy(format!(
+                return Err(Failure::of_code(Error::unreadable(&message, refusal).code, why).remedy(format!(
                     "run this command as a member who can decrypt all messages of the room; if that member's keys are \
                      missing on this device, first run `unibusctl key backup restore`. Alternatively, {WHOLE}"
                 )));
