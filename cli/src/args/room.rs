@@ -42,7 +42,8 @@ pub enum RoomCommand {
         #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages"])]
         ephemeral: bool,
         /// Let new members read the messages that were published before they joined. The user who adds a member
-        /// automatically sends that member the decryption keys
+        /// automatically sends that member the decryption keys. A forward-secret room cannot combine this with `--retain
+        /// work`
         #[arg(long, conflicts_with_all = ["plaintext", "ephemeral"])]
         share_history: bool,
         /// Keep no keys on the nodes, so that a stolen identity file alone does not decrypt earlier messages

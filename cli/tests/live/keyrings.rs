@@ -180,3 +180,24 @@ fn sharing_with_somebody_who_is_no_member_is_an_error() {
 
     assert!(said.code != Some(0) && said.err.contains("not a member"), "{said:?}");
 }
+
+#[test]
+fn a_work_queue_shares_its_history_only_with_keyrings() {
+    let node = Node::start();
+    node.ok("identity new bob");
+    node.ok("user add bob --key bob.pub");
+    node.ok("room create jobs.shared --share-history --retain work");
+    node.ok("pub jobs.shared one");
+    let said = node.shell("u room member add jobs.shared bob");
+    assert!(said.code == Some(0) && said.err.contains("shared 1 key"), "{said:?}");
+
+    node.ok("room create jobs.letters --share-history --forward-secret");
+    for refused in [
+        "room create jobs.new --share-history --retain work --forward-secret",
+        "room update jobs.shared --forward-secret",
+        "room update jobs.letters --retain work",
+    ] {
+        let said = node.shell(&format!("u {refused}"));
+        assert!(said.code == Some(1) && said.err.contains("cannot store files"), "{refused}: {said:?}");
+    }
+}

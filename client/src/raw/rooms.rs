@@ -105,6 +105,32 @@ impl RoomSettings {
     pub fn keyrings(self, keyrings: bool) -> Self {
         Self { keyrings: Some(keyrings), ..self }
     }
+
+    /// Checks that the settings fit together, for a new room or as a change of the room `before`. Creating or changing
+    /// a room makes the same check. Nothing is sent.
+    ///
+    /// # Errors
+    /// `INVALID`, with the settings that contradict each other.
+    pub fn check(&self, before: Option<&v1::Room>) -> Result<(), Error> {
+        if self.keyrings == Some(true) && !self.policy.encrypt {
+            let message = "a plaintext room has no keys; encrypt the room, or do not ask for keyrings";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+
+        let until_acked = self.until_acked.unwrap_or(before.is_some_and(|room| room.until_acked));
+        let keyrings = self.keyrings.unwrap_or(before.is_none_or(|room| room.keyrings));
+        let conflicts = self.policy.encrypt && self.policy.share_history && until_acked && !keyrings;
+        // A room that has this conflict already can still be changed in other ways.
+        let conflicted = before
+            .is_some_and(|room| room.policy.is_some_and(|old| old.share_history) && room.until_acked && !room.keyrings);
+        if conflicts && !conflicted {
+            let message = "a forward-secret room shares its history as a file of keys, but a work queue (`--retain \
+                           work`) cannot store files; use keyrings, or give up either the shared history or the work \
+                           retention";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        Ok(())
+    }
 }
 
 /// The result of creating a room.
@@ -143,7 +169,7 @@ impl<P: Platform> Client<P> {
 
     /// Creates a room with these settings. `keyrings` in the answer says whether the room has got keyrings.
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
-        self.check_settings(&format!("create room {subject}"), &settings).await?;
+        self.check_settings(&format!("create room {subject}"), &settings, None).await?;
         let RoomSettings { policy, until_acked, keyrings } = settings;
         let event = RosterEvent {
             room_id: mint(self.core.cluster_ms(), random(&self.core.platform)).to_bytes(),
@@ -335,7 +361,7 @@ impl<P: Platform> Client<P> {
         let room = room.into();
         let before = self.room(room.clone()).await?;
         let wanted = change(RoomSettings::new(before.policy.unwrap_or_default()));
-        self.check_settings(&format!("change room {}", before.subject), &wanted).await?;
+        self.check_settings(&format!("change room {}", before.subject), &wanted, Some(&before)).await?;
         self.change_settings(room, change).await
     }
 
@@ -359,16 +385,17 @@ impl<P: Platform> Client<P> {
     }
 
     /// Refuses settings that contradict each other, or that an older node would ignore.
-    async fn check_settings(&self, step: &str, settings: &RoomSettings) -> Result<(), Error> {
+    async fn check_settings(
+        &self,
+        step: &str,
+        settings: &RoomSettings,
+        before: Option<&v1::Room>,
+    ) -> Result<(), Error> {
+        settings.check(before).map_err(|error| Error::new(error.code, format!("{step}: {}", error.message)))?;
         if settings.until_acked == Some(true) {
             self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await?;
         }
         if settings.keyrings == Some(true) {
-            if !settings.policy.encrypt {
-                let message =
-                    format!("{step}: a plaintext room has no keys; encrypt the room, or do not ask for keyrings");
-                return Err(Error::new(ErrorCode::Invalid, message));
-            }
             self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceLetter, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
+use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
 
 use super::reading::keep;
 use super::{Purpose, Sealer, State, backup};
@@ -111,9 +111,8 @@ impl<P: Platform> Sealer<P> {
 
         let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
         let keeps_sessions = self.is_lasting().await? && self.read(|records| has_sessions(records, room)).await?;
-        if shares && (!roster.uses_keyrings() || keeps_sessions) {
-            given = self.share_sessions(&mut state, room, user).await?;
-        }
+        let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
+        // Keyrings come first: they need no file, so they also reach the members of a work queue.
         if has_keyrings {
             let (keyrings, readers) = self.give_to_member(&mut state, room, user, earlier_key == Some(true)).await?;
             if readers == 0 && earlier_key.is_some() {
@@ -124,14 +123,26 @@ impl<P: Platform> Sealer<P> {
                 );
                 return Err(Error::new(ErrorCode::Forbidden, message));
             }
-            given.keys += keyrings;
-            given.devices = given.devices.max(if keyrings > 0 { readers } else { 0 });
+            given.keys = keyrings;
+            given.devices = if keyrings > 0 { readers } else { 0 };
+        }
+        if shares_sessions {
+            let sessions = self.share_sessions(&mut state, room, &found, user).await?;
+            given.keys += sessions.keys;
+            given.devices = given.devices.max(sessions.devices);
+            given.missed = sessions.missed;
         }
         Ok(Some(given))
     }
 
     /// Sends a member's devices the keys that this device has received in letters.
-    async fn share_sessions(&self, state: &mut State, room: RoomId, user: &Handle) -> Result<GivenHistory, Error> {
+    async fn share_sessions(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        found: &Room,
+        user: &Handle,
+    ) -> Result<GivenHistory, Error> {
         self.get_ready(state).await?;
         while self.read_letters(state).await? {}
         let own = self.client.identity().device_id();
@@ -141,6 +152,15 @@ impl<P: Platform> Sealer<P> {
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
             return Ok(given);
+        }
+        if found.until_acked {
+            let subject = &found.subject;
+            let message = format!(
+                "{user} cannot be given the keys of earlier forward-secret messages: they travel as a file, but room \
+                 {subject} is a work queue and cannot store files; run `unibusctl room update {subject} --retain \
+                 all`, and then `unibusctl room member share {subject} {user}`"
+            );
+            return Err(Error::new(ErrorCode::Invalid, message));
         }
         let mut blob = self.client.write_blob(room, "history").await?;
         blob.write(&keys.encode_to_vec()).await?;
