@@ -64,6 +64,7 @@ fn damaged_files_are_replaced(dev: &Dev) {
     dev.ok("unibusctl backup create folder");
     dev.ok("for file in folder/files/*; do printf X | dd of=$file bs=1 seek=40 conv=notrunc; done");
     dev.fails("unibusctl backup verify folder", &[1]);
+    assert!(dev.fails("unibusctl backup list folder", &[0]).contains("the contents were not read"));
     // Groups in which nothing has happened since have the same files.
     let said = String::from_utf8(dev.sh("unibusctl backup create folder --keep 1").stderr).unwrap();
     assert!(said.contains("found altered bytes") && said.contains("fetching it again"), "{said}");
@@ -142,6 +143,8 @@ fn files_come_back_with_their_room(dev: &Dev) {
         let sequence = id.rsplit('/').next().unwrap().parse().unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(name_again(dev, room, sequence));
         assert!(extract().ends_with(&format!("1 message of {room} stored now, 2 known already\n")));
+        let said = dev.fails(&format!("unibusctl backup extract f {room} --as {new}"), &[0]);
+        assert!(said.contains("left out 1 message with a time to live"), "{said}");
         let named = dev.ok(&format!(
             "unibusctl sub {new} --from earliest --until-end --json | grep unibus-type | grep -o '\"sequence\":[0-9]*'"
         ));
@@ -168,6 +171,11 @@ fn a_pipe_carries_a_whole_backup(dev: &Dev) {
     let verified = dev.ok("set -o pipefail; unibusctl backup create - | tee whole.tar | unibusctl backup verify -");
     assert!(verified.contains("whole"), "{verified}");
     dev.ok("mkdir unpacked && tar -xf whole.tar -C unpacked && unibusctl backup verify unpacked");
+    assert_eq!(dev.ok("unibusctl backup verify whole.tar"), verified);
+    for command in ["unibusctl backup list whole.tar", "unibus-node restore whole.tar --dry-run"] {
+        let said = dev.fails(command, &[1]);
+        assert!(said.contains("tar -xf whole.tar -C unpacked"), "{command}: {said}");
+    }
     let described = dev.ok("unibus-node restore - --dry-run < whole.tar");
     assert!(described.contains("rooms 3"), "{described}");
 

@@ -22,6 +22,7 @@ use prost::Message;
 
 use crate::file_hash::{FileHasher, FileSum};
 use crate::id::ClusterId;
+use crate::input::text::shell_word;
 use crate::v1::{BackupFile, BackupRecord};
 pub use new_file::NewFile;
 
@@ -121,6 +122,11 @@ impl BackupDir {
 
     /// Creates the folder if it is missing, and locks it for writing.
     pub fn create(dir: &Path) -> Result<(Self, BackupLock), BackupError> {
+        if dir.is_file() {
+            let why = "found a file, expected a folder; name a folder, or write an archive with `unibusctl backup \
+                       create - > FILE`";
+            return Err(io_at("create a backup in", dir)(io::Error::new(ErrorKind::NotADirectory, why)));
+        }
         let files = dir.join(FILES);
         DirBuilder::new().recursive(true).mode(0o700).create(&files).map_err(io_at("create", &files))?;
         let lock = dir.join(LOCK);
@@ -153,6 +159,9 @@ impl BackupDir {
 
     /// The names of the backups in alphabetical order.
     fn record_names(&self) -> Result<BTreeSet<String>, BackupError> {
+        if self.dir.is_file() {
+            return Err(not_a_folder(&self.dir));
+        }
         let read = || fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
         let found = read().map_err(io_at("list", &self.dir))?.into_iter();
         let names = found.filter_map(|name| Some(name.to_str()?.strip_suffix(SUFFIX)?.to_owned()));
@@ -300,6 +309,22 @@ impl BackupDir {
     fn record_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}{SUFFIX}"))
     }
+}
+
+/// The error for a file in the place of a backup folder: a record of a folder, or presumably an archive.
+fn not_a_folder(file: &Path) -> BackupError {
+    let remedy = if beginning_of(file).is_ok_and(|beginning| beginning == MAGIC) {
+        "it is the record of one backup, so name the folder that contains it".into()
+    } else {
+        let file = shell_word(&file.to_string_lossy());
+        format!(
+            "if it is an archive from `unibusctl backup create -`, unpack it with `mkdir unpacked && tar -xf {file} \
+             -C unpacked` and name that folder; `unibus-node restore` also reads an archive from standard input, with \
+             `- < {file}` in place of the folder"
+        )
+    };
+    let why = format!("found a file, expected a backup folder; {remedy}");
+    io_at("read the backups in", file)(io::Error::new(ErrorKind::NotADirectory, why))
 }
 
 /// Reads as many bytes as tell a record from other files.

@@ -16,6 +16,9 @@ pub enum BackupCommand {
     #[allow(missing_docs)]
     Extract(BackupExtractArgs),
     /// Lists the backups in a folder, without connecting to a cluster
+    ///
+    /// The state `whole` means that every file of the backup is there with the right size. The contents are not read,
+    /// so only `backup verify` finds altered data.
     #[command(
         before_help = "Examples:\n  unibusctl backup list /mnt/backup/unibus",
         after_help = "Next: unibusctl backup verify DIR"
@@ -32,7 +35,7 @@ pub enum BackupCommand {
         after_help = "Next: unibus-node restore DIR --hosts cluster.toml --dry-run"
     )]
     Verify {
-        /// The backup folder; `-` reads the archive of `backup create -` from standard input
+        /// The backup folder, or an archive written by `backup create -`; `-` reads the archive from standard input
         dir: PathBuf,
         /// Name of the backup, as shown by `backup list`; by default the newest
         name: Option<String>,
@@ -100,7 +103,8 @@ pub struct KeepArgs {
 /// published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
 /// record the original author, time and position.
 ///
-/// The room's members, retention settings and consumers are not copied, nor are messages that have a time to live. If
+/// The room's members, retention settings and consumers are not copied, nor are messages that have a time to live,
+/// which the command counts in a warning. If
 /// the original room is encrypted, it must still exist in the cluster, and this device must be able to decrypt all of
 /// its messages. If the command is interrupted, run it again within a day to continue without creating duplicates.
 #[derive(Debug, clap::Args)]

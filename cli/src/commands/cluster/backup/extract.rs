@@ -65,9 +65,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let importer = open_importer(&client, new, &format!("extract {} {}", saved.id, saved.row.floor)).await?;
     let known = importer.published_before();
     if known == 0
-        && let Some(known) = done_before(&client, new, &saved).await?
+        && let Some(counts) = done_before(&client, new, &saved).await?
     {
-        return report(args, Counts { known, ..Counts::default() }, out);
+        return report(args, counts, out);
     }
     let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
     let counts = copy.run(&saved, new, out).await.map_err(|failure| failure.during(format!("publish to {new}")))?;
@@ -84,12 +84,19 @@ fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
     let (room, new) = (&args.room, &args.new_room);
     out.either(
         "backup_extract",
-        || json!({ "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known }),
+        || json!({ "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known, "left_out": counts.left_out }),
         || {
             let stored = count(counts.stored, "message");
             format!("{new}: {stored} of {room} stored now, {} known already", thousands(counts.known))
         },
     )?;
+    if counts.left_out > 0 {
+        out.talk(format!(
+            "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
+             those that have not expired, {WHOLE}",
+            count(counts.left_out, "message")
+        ));
+    }
     if counts.bare > 0 {
         let bare = count(counts.bare, "message");
         out.talk(format!(
@@ -126,9 +133,9 @@ fn other_content(new: &Subject, found: &str) -> Failure {
     .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
 
-/// Returns the number of messages if the new room, for which nodes remember no earlier run, has them all. It must be
+/// Returns the counts if the new room, for which nodes remember no earlier run, has all messages. It must be
 /// empty otherwise.
-async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Result<Option<u64>> {
+async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Result<Option<Counts>> {
     let step = format!("read {new}");
     let Some(last) = client.look_back(new, |_| true).await.during(&step)? else { return Ok(None) };
     let range = client.fetch(new, last.sequence.0, 1).await.during(&step)?;
@@ -137,13 +144,14 @@ async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Resul
     };
     let from = last.headers.iter().find(|header| header.name == RESTORED.from).map(|header| &*header.value);
     let (mut newest, mut messages) = (None, 0);
-    for entry in saved.entries() {
+    let mut entries = saved.entries();
+    for entry in &mut entries {
         if let Delivery { sequence, entry: Some(Entry::Message(_)), .. } = entry? {
             (newest, messages) = (Some(sequence), messages + 1);
         }
     }
     match newest.is_some_and(|newest| from == Some(&*place(&saved.row.subject, newest))) {
-        true => Ok(Some(messages)),
+        true => Ok(Some(Counts { known: messages, left_out: entries.skipped(), ..Counts::default() })),
         false => Err(other_content(new, "other messages, or a partial copy that is more than a day old")),
     }
 }
@@ -242,6 +250,8 @@ struct Counts {
     known: u64,
     /// Messages without headers of their origin.
     bare: u64,
+    /// Messages that are not copied because they have a time to live.
+    left_out: u64,
 }
 
 /// The new room while messages are published to it.
@@ -286,7 +296,8 @@ impl Copy {
 
     async fn run(&mut self, saved: &SavedRoom, new: &Subject, out: Output) -> Result<Counts> {
         let (mut reported, mut entries) = (Instant::now(), 0);
-        for delivery in saved.entries() {
+        let mut deliveries = saved.entries();
+        for delivery in &mut deliveries {
             let Delivery { sequence, time_ms, entry } = delivery?;
             let (message, is_part) = match entry {
                 Some(Entry::Message(message)) => (message, false),
@@ -319,7 +330,7 @@ impl Copy {
         }
         self.flush(saved).await?;
         self.settle(0).await?;
-        Ok(self.counts)
+        Ok(Counts { left_out: deliveries.skipped(), ..self.counts })
     }
 
     /// Publishes the messages of the batch.

@@ -7,13 +7,15 @@ mod moved_parts;
 mod place;
 mod saved_room;
 
-use std::io::{self, IsTerminal};
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal, Read};
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 use unibus_proto::backup::stream::Streamed;
 use unibus_proto::backup::{BackupDir, BackupError, cluster_of, files_of};
+use unibus_proto::input::text::shell_word;
 
 use crate::args::{BackupCommand, Global, KeepArgs};
 use crate::exit::{Exit, Failure, Result};
@@ -33,6 +35,11 @@ impl From<BackupError> for Failure {
 /// True for `-`, which means standard output or input.
 fn is_stream(dir: &Path) -> bool {
     dir.as_os_str() == "-"
+}
+
+/// True for a file that `backup create -` may have written: any file but the record of a backup in a folder.
+fn is_archive(path: &Path) -> bool {
+    path.is_file() && path.extension().is_none_or(|extension| extension != "backup")
 }
 
 /// Runs a command of `backup`; the number is the exit code.
@@ -66,14 +73,16 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
                 }
             }
         }
-        BackupCommand::List { dir } => list(&BackupDir::open(dir), out)?,
-        BackupCommand::Verify { dir, name } if is_stream(dir) => return verify_stream(name.as_deref(), out),
+        BackupCommand::List { dir } => list(dir, out)?,
+        BackupCommand::Verify { dir, name } if is_stream(dir) => return verify_stdin(name.as_deref(), out),
+        BackupCommand::Verify { dir, name } if is_archive(dir) => return verify_file(dir, name.as_deref(), out),
         BackupCommand::Verify { dir, name } => return verify(&BackupDir::open(dir), name.as_deref(), out),
     }
     Ok(Exit::Done.number())
 }
 
-fn list(backups: &BackupDir, out: Output) -> Result<()> {
+fn list(dir: &Path, out: Output) -> Result<()> {
+    let backups = BackupDir::open(dir);
     let mut rows = Vec::new();
     let mut objects = Vec::new();
     for name in backups.names()? {
@@ -87,13 +96,21 @@ fn list(backups: &BackupDir, out: Output) -> Result<()> {
             }
             Err(error) => (error.to_string(), 0, String::new()),
         };
-        objects.push(json!({ "name": name, "cluster": cluster, "bytes": total, "state": state }));
+        objects.push(json!({ "name": name, "cluster": cluster, "bytes": total, "state": state, "verified": false }));
         rows.push(vec![name, bytes(total), state, cluster]);
     }
     if out.json {
         return out.object("backup_list", json!({ "backups": objects }));
     }
-    out.table(&[("backup", 0), ("size", 1), ("state", 0), ("cluster", 2)], &rows)
+    out.table(&[("backup", 0), ("size", 1), ("state", 0), ("cluster", 2)], &rows)?;
+    if !rows.is_empty() {
+        out.hint(format!(
+            "`whole` means that every file is there with the right size, but the contents were not read\nnext: \
+             unibusctl backup verify {}",
+            shell_word(&dir.to_string_lossy())
+        ));
+    }
+    Ok(())
 }
 
 fn verify(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
@@ -106,13 +123,24 @@ fn verify(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
 }
 
 /// Verifies a backup while it comes from standard input.
-fn verify_stream(name: Option<&str>, out: Output) -> Result<u8> {
+fn verify_stdin(name: Option<&str>, out: Output) -> Result<u8> {
     if io::stdin().is_terminal() {
         let why = "backup verify -: standard input is a terminal, expected an archive written by `backup create -`";
         return Err(Failure::usage(why).remedy("unibusctl backup verify - < FILE"));
     }
-    let streamed = Streamed::read(io::stdin().lock(), "standard input", None)?;
-    let (name, record) = streamed.choose(name, "standard input")?;
+    verify_archive(io::stdin().lock(), "standard input", name, out)
+}
+
+fn verify_file(path: &Path, name: Option<&str>, out: Output) -> Result<u8> {
+    let source = path.display().to_string();
+    let file = File::open(path).map_err(|error| Failure::local(format!("open {source}: {error}")))?;
+    verify_archive(BufReader::new(file), &source, name, out)
+}
+
+/// Verifies the archive of `backup create -`; `source` names it in errors.
+fn verify_archive(archive: impl Read, source: &str, name: Option<&str>, out: Output) -> Result<u8> {
+    let streamed = Streamed::read(archive, source, None)?;
+    let (name, record) = streamed.choose(name, source)?;
     let wrong = streamed.lacks(record).map_err(Failure::local)?;
     let wrong: Vec<_> =
         wrong.iter().map(|file| format!("files/{}: missing or altered", hex::encode(file.hash))).collect();

@@ -20,7 +20,7 @@ use unibus_proto::row::{DirectoryRow, RoomRow, SubjectRow};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{BackupRecord, Delivery};
+use unibus_proto::v1::{BackupRecord, Delivery, delivery::Entry};
 
 use super::REPORT;
 use crate::exit::{Failure, Result};
@@ -89,7 +89,7 @@ impl SavedRoom {
 
     /// Its entries, from the oldest one that was kept, without messages that had a time to live: they were to be gone.
     pub fn entries(&self) -> Entries<'_> {
-        Entries { room: self, files: self.files.iter(), reading: None, next: self.row.floor }
+        Entries { room: self, files: self.files.iter(), reading: None, next: self.row.floor, skipped: 0 }
     }
 }
 
@@ -229,6 +229,7 @@ pub struct Entries<'a> {
     reading: Option<Reading<'a>>,
     /// Sequence of the next entry.
     next: u64,
+    skipped: u64,
 }
 
 /// The file that is being read.
@@ -249,6 +250,11 @@ impl Iterator for Entries<'_> {
 }
 
 impl Entries<'_> {
+    /// Number of messages that were left out so far because they have a time to live.
+    pub fn skipped(&self) -> u64 {
+        self.skipped
+    }
+
     fn read_next(&mut self) -> Result<Option<Delivery>> {
         let (owner, id, floor) = (self.room.owner, self.room.id, self.room.row.floor);
         loop {
@@ -276,11 +282,13 @@ impl Entries<'_> {
                 return Err(damaged(&reading.from.path, found, &expected));
             }
             self.next += 1;
-            if expires_ms(&record.delivery.bytes) > 0 {
-                continue;
-            }
+            let expires = expires_ms(&record.delivery.bytes) > 0;
             let delivery = Delivery::decode(record.delivery.bytes);
-            return delivery.map(Some).map_err(|error| damaged(&reading.from.path, error.to_string(), "an entry"));
+            let delivery = delivery.map_err(|error| damaged(&reading.from.path, error.to_string(), "an entry"))?;
+            if !expires {
+                return Ok(Some(delivery));
+            }
+            self.skipped += u64::from(matches!(delivery.entry, Some(Entry::Message(_))));
         }
     }
 
