@@ -273,3 +273,9 @@ fn input_that_is_not_read_does_not_keep_the_program() {
     assert_eq!(child.wait().unwrap().code(), Some(5));
     drop(stdin);
 }
+
+#[test]
+fn renaming_a_room_is_not_mistaken_for_removing_it() {
+    let said = Home::new().fails("room rename ops.a ops.b", 2);
+    assert!(said.contains("cannot be renamed") && !said.contains("remove"), "{said}");
+}

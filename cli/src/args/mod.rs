@@ -495,6 +495,12 @@ impl Cli {
             let message = format!("found {found:?}, which begins with a typographic dash, expected {meant}");
             return Err(command().error(ErrorKind::UnknownArgument, message));
         }
+        if is_room_rename(&args, &refused) {
+            let message = "a room cannot be renamed, because its creator signs its name; create another room with \
+                           `unibusctl room create NEW`, or copy the messages with `unibusctl backup create DIR` and \
+                           `unibusctl backup extract DIR OLD --as NEW`";
+            return Err(command().error(ErrorKind::InvalidSubcommand, message));
+        }
         // `pub R '-1 degrees'`: a message that looks like an option but cannot be one.
         match message_last(&args).map(|args| Self::parse(&args)) {
             Some(Ok(cli)) if matches!(cli.command, Command::Publish(_)) => Ok(cli),
@@ -521,6 +527,13 @@ impl Cli {
         }
         Ok(cli)
     }
+}
+
+/// Returns whether the user has tried to rename a room, for which clap would suggest the similar word `remove`.
+fn is_room_rename(args: &[OsString], refused: &clap::Error) -> bool {
+    let Some(ContextValue::String(found)) = refused.get(ContextKind::InvalidSubcommand) else { return false };
+    ["rename", "move", "mv"].contains(&found.as_str())
+        && args.windows(2).any(|pair| pair[0] == "room" && pair[1] == **found)
 }
 
 /// The arguments with `--` before the only one that begins like an option but cannot be one. After their dashes,
