@@ -44,10 +44,14 @@ mod waits;
 use std::process::ExitCode;
 
 use crate::args::Cli;
+use crate::commands::watchdog;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 
 fn main() -> ExitCode {
+    if std::env::args_os().skip(1).eq([watchdog::ARGUMENT]) {
+        return watchdog::main();
+    }
     if args::is_catalogue_asked(std::env::args_os().skip(1)) {
         // A closed pipe is no failure.
         drop(Output::new(true).object("help", args::catalogue()));

@@ -1,8 +1,11 @@
 //! System calls and kernel files that only Linux has, with fallbacks for other systems.
 
 use std::fs;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+
+use rustix::process::{Pid, getpid};
 
 /// The operating system and, on Linux, the version of its kernel.
 pub fn description() -> String {
@@ -33,4 +36,43 @@ pub fn pipe_capacity(pipe: &OwnedFd) -> Option<usize> {
 #[cfg(not(target_os = "linux"))]
 pub fn pipe_capacity(_: &OwnedFd) -> Option<usize> {
     None
+}
+
+/// A path that executes this program. On Linux it works even after an upgrade has replaced the file.
+pub fn own_executable() -> io::Result<PathBuf> {
+    let link = PathBuf::from("/proc/self/exe");
+    if link.exists() { Ok(link) } else { std::env::current_exe() }
+}
+
+/// Sets the name, of at most 15 bytes, by which `ps` and `killall` know this process. Other systems keep the old name.
+pub fn set_process_name(name: &str) {
+    drop(fs::write("/proc/self/comm", name));
+}
+
+/// Makes this process the parent of its orphaned descendants. Returns true if that works and [`children`] finds them.
+#[cfg(target_os = "linux")]
+pub fn adopt_orphans() -> bool {
+    // A /proc of another PID namespace has other ids.
+    let has_own_proc = fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string());
+    has_own_proc && rustix::process::set_child_subreaper(Some(getpid())).is_ok()
+}
+
+/// Always false: on other systems, `init` adopts all orphans.
+#[cfg(not(target_os = "linux"))]
+pub fn adopt_orphans() -> bool {
+    false
+}
+
+/// The children of this process; none if the system does not tell.
+pub fn children() -> Vec<Pid> {
+    let parent_of = |pid: Pid| {
+        // The fields are `PID (NAME) STATE PARENT ...`, and the name may contain any bytes.
+        let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+        let parent = String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
+        Pid::from_raw(parent)
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let own = getpid();
+    processes.filter(|pid| parent_of(*pid) == Some(own)).collect()
 }

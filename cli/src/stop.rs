@@ -1,6 +1,8 @@
 //! Ends of long-running commands: Ctrl-C, SIGTERM and SIGHUP make a command finish its current work.
 
 use std::future::{pending, poll_fn};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,6 +13,8 @@ use crate::exit::Exit;
 
 /// Signals closer together than this count as one.
 const SAME_SIGNAL: Duration = Duration::from_millis(300);
+/// The signals that ask a program to end.
+const KINDS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
 
 /// Completes at the first of these signals; a second one ends the program at once.
 pub async fn interrupted() {
@@ -25,18 +29,27 @@ pub async fn interrupted() {
 
 /// Completes at the next signal.
 async fn signalled() {
-    let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-    let wanted = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !is_hangup_ignored());
-    let mut signals: Vec<Signal> = wanted.filter_map(|kind| signal(kind).ok()).collect();
-    if signals.is_empty() {
-        // No handler can be installed: the default action is still in place.
-        pending::<()>().await;
+    Signals::listen().next().await;
+}
+
+/// The handlers of the signals that ask a program to end.
+pub struct Signals(Vec<Signal>);
+
+impl Signals {
+    /// Installs the handlers. If one cannot be installed, the default action of its signal stays in place.
+    pub fn listen() -> Self {
+        let wanted = KINDS.into_iter().filter(|kind| *kind != SignalKind::hangup() || !is_hangup_ignored());
+        Self(wanted.filter_map(|kind| signal(kind).ok()).collect())
     }
-    poll_fn(|context| match signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
-    })
-    .await;
+
+    /// Completes at the next signal. Cancel safe.
+    pub async fn next(&mut self) {
+        poll_fn(|context| match self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        })
+        .await;
+    }
 }
 
 /// Returns whether the program was started by `nohup` or similar, to continue without its terminal.
@@ -64,6 +77,12 @@ impl Stop {
     /// Returns whether the command should end.
     pub fn is_wanted(&self) -> bool {
         *self.0.borrow()
+    }
+
+    /// Returns whether a child has died of a signal that also asks this command to end, as Ctrl-C does to both.
+    pub async fn has_killed(&self, status: ExitStatus) -> bool {
+        let is_stop_signal = KINDS.iter().any(|kind| status.signal() == Some(kind.as_raw_value()));
+        is_stop_signal && tokio::time::timeout(SAME_SIGNAL, self.wanted()).await.is_ok()
     }
 
     /// Completes when the command should end.

@@ -65,7 +65,7 @@ pub enum ConsumerCommand {
     /// Restarts a consumer from another position
     ///
     /// Delivery restarts at the new position, and unacknowledged messages before it are skipped. The command prints the
-    /// previous position.
+    /// previous position, and a command that returns to the first message that was not acknowledged.
     #[command(
         before_help = "Examples:
   unibusctl consumer reset jobs.in workers --to earliest
@@ -119,6 +119,8 @@ pub enum ConsumerCommand {
     )]
     Dead(DeadCommand),
     /// Removes a consumer and its saved read position; the room's messages are not deleted
+    ///
+    /// If you have no such consumer, the command says so and still exits with code 0, so it is safe to repeat.
     #[command(
         before_help = "Examples:\n  unibusctl consumer remove jobs.in workers\n  unibusctl consumer remove 'jobs.>' workers",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -278,25 +280,31 @@ pub struct ConsumerPutArgs {
 /// acknowledges the message. If standard output is a pipe, the worker acknowledges a message only after the program at
 /// the other end has read it.
 ///
-/// If you give a COMMAND, the worker runs it once for each message, one message at a time. The command gets the body on
+/// If you give a COMMAND, the worker runs it once for each message. The command gets the body on
 /// standard input, and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES.
 /// Exit code 0 acknowledges the message; after any other exit code, the message is delivered again later. If the
 /// message is a file uploaded with `blob put`, the command gets the file's content on standard input and the file's
 /// name in UNIBUS_FILE.
 ///
+/// Each header of the message is in a variable of its own: the header `trace-id` is in UNIBUS_HEADER_TRACE_ID. The
+/// variable UNIBUS_HEADERS has all headers as JSON, with their exact names.
+///
 /// You can run any number of workers, on any machines. Each message goes to one worker, and is delivered to another if
-/// that worker dies. On Ctrl-C or SIGTERM, the worker waits for the running command, acknowledges its message, and
-/// exits.
+/// that worker dies. On SIGTERM, the worker waits for the running commands, acknowledges their messages, and exits.
+/// Ctrl-C does the same, but also reaches the commands; if it kills one, that delivery does not count. After a second
+/// signal, and even after `kill -9`, the commands and the processes that they have started are killed.
 ///
 /// If you give a wildcard filter such as `jobs.>`, the worker takes messages from all matching rooms in turn, and
-/// processes each room's messages in order. If a matching room is created later, the worker notices within seconds and
+/// starts each room's messages in order. If a matching room is created later, the worker notices within seconds and
 /// starts at that room's first message. To see the backlog of each room, run `consumer list` with the same filter.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
   unibusctl consume jobs.in workers
   unibusctl consume jobs.in workers -- ./process-one --fast
+  unibusctl consume jobs.in workers --parallel 8 --job-timeout 10m -- ./process-one
   unibusctl consume 'jobs.>' workers -- ./process-one
+  unibusctl consume jobs.in workers --lines | ./process-all
   unibusctl consume jobs.in workers --until-empty --json",
     after_help = "Next: unibusctl consumer list SUBJECT"
 )]
@@ -311,11 +319,27 @@ pub struct ConsumeArgs {
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 
+    /// Maximum number of commands that run at a time
+    ///
+    /// If it is more than 1, each command's standard output is printed in one piece when the command ends, and its
+    /// standard error line by line. Messages with the same key (`consumer put --key`) still run one after another. The
+    /// consumer's --unacked-max limits the commands of all workers together.
+    #[arg(long, value_name = "COMMANDS", default_value_t = 1, requires = "command")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=1_024))]
+    pub parallel: u16,
+
+    /// Time limit for each command, such as 10m; by default there is none
+    ///
+    /// A command that runs longer is killed with SIGKILL, together with the processes that it has started. Its message
+    /// is delivered again later, as after any other failure.
+    #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration, requires = "command")]
+    pub job_timeout: Option<Duration>,
+
     /// Exit when no message is ready for delivery
     ///
     /// If unfinished messages remain when --until-empty ends the worker, it prints how many there are and exits with
-    /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, or is a dead
-    /// letter.
+    /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, is a dead
+    /// letter, or is held back because the consumer is paused.
     #[arg(long)]
     pub until_empty: bool,
 
@@ -327,4 +351,10 @@ pub struct ConsumeArgs {
     /// content
     #[arg(long, conflicts_with = "command")]
     pub raw: bool,
+
+    /// Print one body per line: like --raw, but add a newline to each body that does not end with one
+    ///
+    /// Bodies are not escaped, so a body that contains newlines takes several lines. Use --json for such bodies.
+    #[arg(long, conflicts_with = "command")]
+    pub lines: bool,
 }

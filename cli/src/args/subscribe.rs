@@ -27,6 +27,7 @@ use crate::time::{self, Moment};
   unibusctl sub ops.dpkg --since 'yesterday 14:00' --until 'yesterday 15:00'
   unibusctl sub ops.dpkg --last 10
   unibusctl sub ops.dpkg --from earliest --until-end --raw | sha256sum
+  unibusctl sub ops.events --lines | jq .level
   unibusctl sub 'ops.>' --json | jq -r .user",
     after_help = "Next: unibusctl room info SUBJECT"
 )]
@@ -65,6 +66,12 @@ pub struct SubArgs {
     /// with code 3.
     #[arg(long)]
     pub raw: bool,
+
+    /// Write one body per line: like --raw, but add a newline to each body that does not end with one
+    ///
+    /// Bodies are not escaped, so a body that contains newlines takes several lines. Use --json for such bodies.
+    #[arg(long)]
+    pub lines: bool,
 
     /// Exit after this many messages
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]

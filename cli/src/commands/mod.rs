@@ -13,6 +13,7 @@ use crate::args::{self, Cli, Command, CompletionsArgs, ManArgs};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
 use cluster::{audit, backup, cert, check, config, group, node, org, status, top, verify};
+pub use messages::program::watchdog;
 use messages::{agent, blob, consume, consumer, explain, gate, mcp, publish, request, subscribe};
 use people::{device, grant, identity, key, service, trust, user};
 use rooms::room;

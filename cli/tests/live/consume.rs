@@ -173,3 +173,52 @@ fn a_fast_reader_is_served_fast() {
     eprintln!("3,000 messages in {:?}", begun.elapsed());
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
 }
+
+#[test]
+fn each_body_can_be_printed_as_a_line() {
+    let node = Node::start();
+    node.room("jobs.lines", "ended");
+    node.ok("pub jobs.lines '{\"a\": \"b\\n\"}'");
+    node.ok("pub jobs.lines ''");
+    let lines = "ended\n{\"a\": \"b\\n\"}\n\n";
+    assert_eq!(node.ok("sub jobs.lines --from earliest --until-end --lines"), lines);
+
+    fs::write(node.path().join("f.txt"), "file").unwrap();
+    node.ok("blob put jobs.lines f.txt");
+    assert_eq!(node.ok("consume jobs.lines w --until-empty --lines | cat"), format!("{lines}file\n"));
+}
+
+#[test]
+fn a_paused_consumer_with_a_backlog_is_not_empty() {
+    let node = Node::start();
+    node.room("jobs.paused", "one two");
+    node.ok("consumer pause jobs.paused w");
+    let said = node.shell("u consume jobs.paused w --until-empty");
+    assert!(said.code == Some(3) && said.err.contains("consumer resume jobs.paused w"), "{said:?}");
+
+    node.ok("consumer resume jobs.paused w");
+    node.ok("consume jobs.paused w --until-empty");
+    node.ok("consumer pause jobs.paused w");
+    node.ok("consume jobs.paused w --until-empty");
+}
+
+#[test]
+fn undoing_a_reset_brings_back_unacknowledged_messages() {
+    let node = Node::start();
+    node.room("jobs.undo", "1 2 3 4");
+    node.ok("consumer put jobs.undo w --retry 1h");
+    node.ok("consume jobs.undo w --count 3 -- grep 1");
+    let said = node.shell("u consumer reset jobs.undo w --to latest");
+    node.ok(said.err.split_once("to undo this, run: unibusctl ").expect("a command").1);
+    assert_eq!(node.ok("consume jobs.undo w --until-empty --raw"), "2\n3\n4\n");
+}
+
+#[test]
+fn mistakes_about_consumers_are_pointed_out() {
+    let node = Node::start();
+    node.room("jobs.typo", "");
+    let said = node.shell("u consumer put jobs.typo by-host --key host:web1");
+    assert!(said.code == Some(2) && said.err.contains("use --key host;"), "{said:?}");
+    assert_eq!(node.ok("consumer remove jobs.typo by-host"), "by-host\tnot found\n");
+    assert_eq!(node.ok("consumer remove 'jobs.>' w"), "w\tremoved\n");
+}

@@ -5,6 +5,7 @@ mod consume;
 mod credentials;
 mod keyrings;
 mod lines;
+mod programs;
 mod rooms;
 mod slow_line;
 mod subscribe;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::pending;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use super::consumer::{find, stored_rooms};
-use super::program::{self, Input};
-use super::sink::Sink;
+use super::program::environment::Environment;
+use super::program::relay::Relays;
+use super::program::{self, Input, NotStarted, Outputs, Program};
+use super::sink::{Form, Sink};
 use crate::args::{ConsumeArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, ordinal, with_schema};
@@ -53,18 +56,22 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         waits,
         stop: Stop::listen(),
         reader: Reader::of_stdout(),
-        sink: tokio::sync::Mutex::new(Sink::new(args.raw, out)?),
+        sink: tokio::sync::Mutex::new(Sink::new(Form::of(args.raw, args.lines), out)?),
+        relays: (args.parallel > 1).then(Relays::default),
         tally: Mutex::default(),
         aborted: SetOnce::new(),
     });
 
     let end = worker(&bus, args, &work).run(|job| work.clone().handle(job)).await;
+    if let Some(relays) = &work.relays {
+        relays.flush().await;
+    }
 
     let end = match (work.aborted.get(), end) {
         (Some(Abort::Failed(failure)), _) => Err(failure.clone()),
         (_, Err(error)) => Err(Failure::from(error)),
         (Some(Abort::Unread), Ok(WorkerEnd::Shutdown)) => {
-            return Err(std::io::Error::from(std::io::ErrorKind::BrokenPipe).into());
+            return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
         (_, Ok(end)) => Ok(end),
     };
@@ -87,8 +94,8 @@ fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<Work>) -> Worker {
         .worker(args.rooms.as_str(), args.name.as_str())
         .prefetch(if args.command.is_empty() { PREFETCH } else { 0 })
         .count(args.count.unwrap_or(u64::MAX))
-        // A command or a reader may take any time.
-        .job_timeout(Duration::MAX)
+        .parallel(args.parallel.into())
+        .job_timeout(args.job_timeout.unwrap_or(Duration::MAX))
         .shutdown_on(work.clone().shutdown())
         .on_event(move |event| observer.report(event));
     if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
@@ -113,6 +120,8 @@ struct Work {
     stop: Stop,
     reader: Option<Reader>,
     sink: tokio::sync::Mutex<Sink>,
+    /// Set if commands run in parallel. A single command writes to the streams of this process directly.
+    relays: Option<Relays>,
     tally: Mutex<Tally>,
     aborted: SetOnce<Abort>,
 }
@@ -208,21 +217,26 @@ impl Work {
         };
 
         let name = file.name().to_owned();
-        let mut is_begun = false;
+        let mut last_byte = None;
         loop {
             match file.next().await {
-                Ok(Some(part)) => self.hand_over(&mut sink, &part).await?,
-                Ok(None) => return Ok(()),
+                Ok(Some(part)) => {
+                    self.hand_over(&mut sink, &part).await?;
+                    last_byte = part.last().copied().or(last_byte);
+                }
+                Ok(None) => {
+                    let ending = sink.ending_after(last_byte);
+                    return if ending.is_empty() { Ok(()) } else { self.hand_over(&mut sink, ending).await };
+                }
                 Err(error) => {
                     // The reader could not tell where the incomplete file ends, so nothing may follow it.
-                    if is_begun {
+                    if last_byte.is_some() {
                         let step = format!("sequence {}: only a part of {name:?} was written", message.sequence);
                         self.abort(Abort::Failed(Failure::from(error.clone()).during(step)));
                     }
                     return Err(JobError::retry(error.message));
                 }
             }
-            is_begun = true;
         }
     }
 
@@ -246,32 +260,67 @@ impl Work {
     /// Runs the command for a job. The reasons for failures name nothing from the message, because nodes read them.
     async fn execute(&self, name: &str, arguments: &[String], job: Job) -> Handled {
         let Job { message, deliveries, .. } = job;
-        let mut command = program::command(name, arguments, &message);
-        command.env("UNIBUS_SEQUENCE", message.sequence.to_string()).env("UNIBUS_DELIVERIES", deliveries.to_string());
+        let mut environment = Environment::of(&message);
+        environment.set("UNIBUS_SEQUENCE", &message.sequence);
+        environment.set("UNIBUS_DELIVERIES", &deliveries);
         let input = match self.file_of(&message)? {
             None => Input::Body(message.body),
             Some(file) => {
                 // A script may use the name without checking it.
-                command.env("UNIBUS_FILE", if is_plain(file.name()) { file.name() } else { "" });
+                environment.set("UNIBUS_FILE", &if is_plain(file.name()) { file.name() } else { "" });
                 Input::File(file)
             }
         };
-        let child = command.spawn().map_err(|error| {
-            let failure = Failure::usage(format!("cannot run {name:?}: {error}; expected an executable program"));
-            self.abort(Abort::Failed(failure))
-        })?;
 
-        let reason = match program::run(child, input).await {
-            Ok(ended) if ended.status.success() => return Ok(()),
-            Ok(ended) => program::words(ended.status),
+        let (relay, outputs) = match &self.relays {
+            Some(relays) => {
+                let (relay, outputs) = relays.open().await.map_err(|error| self.not_started(name, error.into()))?;
+                (Some(relay), outputs)
+            }
+            None => (None, Outputs::default()),
+        };
+        let started = Program::start(name, arguments, &environment, outputs).await;
+        let ended = started.map_err(|error| self.not_started(name, error))?.run(input).await;
+        if let Some(relay) = relay {
+            relay.finish().await.map_err(|error| match error.kind() {
+                io::ErrorKind::BrokenPipe => self.output_unread(),
+                _ => self.output_failed(error),
+            })?;
+        }
+
+        let reason = match ended {
+            Ok(status) if status.success() => return Ok(()),
+            // The job is not at fault, so this delivery does not count.
+            Ok(status) if self.stop.has_killed(status).await => return Err(JobError::shutdown()),
+            Ok(status) => program::words(status),
             Err(reason) => reason,
         };
-        // The command could not write, so the reader of the next run gets the message.
         if self.reader.as_ref().is_some_and(Reader::is_gone) {
-            self.out.hint("stopped, because the program reading the command's output has exited");
-            return Err(self.abort(Abort::Unread));
+            return Err(self.output_unread());
         }
         Err(JobError::retry(reason))
+    }
+
+    /// Ends the worker because its command cannot be started.
+    fn not_started(&self, name: &str, error: NotStarted) -> JobError {
+        let failure = match error {
+            NotStarted::Program(why) => {
+                Failure::usage(format!("cannot run {name:?}: {why}; expected an executable program"))
+            }
+            // Ctrl-C also reaches a watchdog that is just starting.
+            NotStarted::Setup(_) if self.stop.is_wanted() => return JobError::shutdown(),
+            NotStarted::Setup(why) => Failure::local(format!("prepare to run {name:?}: {why}"))
+                .remedy("lower --parallel, or raise the limits on open files and processes (`ulimit -n`, `ulimit -u`)"),
+        };
+        self.abort(Abort::Failed(failure))
+    }
+
+    /// Ends the worker because nobody reads the command's output. The reader of the next run gets the message.
+    fn output_unread(&self) -> JobError {
+        if !self.aborted.initialized() {
+            self.out.hint("stopped, because the program reading the command's output has exited");
+        }
+        self.abort(Abort::Unread)
     }
 
     /// Counts the outcome of a delivery, and tells the user unless it is a success.
@@ -295,6 +344,8 @@ impl Work {
         let is_ending = self.stop.is_wanted() || self.aborted.initialized();
         if has_line && !is_ending {
             let mut sink = self.sink.try_lock().expect("deferred messages are reported between handlers");
+            // The line must not land inside the output of a command that runs in parallel.
+            let _stdout = io::stdout().lock();
             if let Err(error) = sink.write_unreadable(message, refusal).and_then(|()| sink.flush()) {
                 self.output_failed(error);
             }
@@ -365,7 +416,8 @@ impl Work {
         if state.dead > 0 {
             left.push(format!("{} set aside", count(state.dead.into(), "message")));
         }
-        if left.is_empty() {
+        let is_held_back = state.paused && state.undelivered > 0;
+        if left.is_empty() && !is_held_back {
             return Ok(());
         }
         let behind = (self.bus.room(subject.as_str()).await?.head + 1).saturating_sub(state.next_sequence);

@@ -37,11 +37,24 @@ pub async fn run(command: &ConsumerCommand, global: &Global, out: Output) -> Res
     }
 }
 
+/// Removes a consumer. One that does not exist is no failure, so that scripts can repeat the command.
 async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
+    let mut existed = false;
     for subject in &subjects(client, rooms).await? {
-        client.remove_consumer(subject, name).await.during(format!("remove consumer {name} of {subject}"))?;
+        let step = format!("remove consumer {name} of {subject}");
+        existed =
+            existed || client.consumers(subject).await.during(&step)?.iter().any(|known| known.name == name.as_str());
+        client.remove_consumer(subject, name).await.during(step)?;
     }
-    out.either("consumer_removed", || json!({ "name": name.as_str() }), || format!("{name}\tremoved"))
+
+    let value = || json!({ "name": name.as_str(), "existed": existed });
+    out.either("consumer_removed", value, || format!("{name}\t{}", if existed { "removed" } else { "not found" }))?;
+    if !existed {
+        out.hint(format!(
+            "you have no consumer {name} in {rooms}, so nothing was removed\nnext: unibusctl consumer list '{rooms}'"
+        ));
+    }
+    Ok(())
 }
 
 /// The room that a filter names, or those that it selects.
@@ -128,6 +141,7 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     // `earliest` and `latest` only apply to a new consumer: scripts that create one at each start do not repeat work.
     let moves = matches!(args.from, Some(StartAt::Sequence(_)));
     let key = args.key.as_deref().unwrap_or_default();
+    check_key(client, subject, name, key).await?;
     let put = client.change_ordered_consumer(subject, name, key, settings, args.from.map(start_at), moves).await;
     let (consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
     let next = consumer.next_sequence;
@@ -156,6 +170,18 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     Ok(())
 }
 
+/// Refuses `--key NAME:VALUE`, which would keep nothing in order. A consumer that has such a key already may keep it.
+async fn check_key(client: &Client, subject: &Subject, name: &ConsumerName, key: &str) -> Result<()> {
+    let Some((header, _)) = key.split_once(':') else { return Ok(()) };
+    if consumers(client, subject).await?.iter().any(|known| known.name == name.as_str() && known.key_header == key) {
+        return Ok(());
+    }
+    let message = format!("--key: found {key:?}, expected only the name of a header, without a colon and a value");
+    Err(Failure::usage(message)
+        .during(format!("put consumer {name} of {subject}"))
+        .remedy(format!("use --key {header}; the messages of each value of that header are then delivered in order")))
+}
+
 async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: Place, out: Output) -> Result<()> {
     let is_one = rooms.as_subject().is_some();
     let to = match to {
@@ -170,16 +196,26 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
     };
     for subject in &subjects_with(client, rooms, name).await? {
         let step = format!("reset consumer {name} of {subject}");
+        // The reset forgets the unacknowledged messages, which lie before the previous position.
+        let acked_to = find(client, subject, name).await?.acked_to;
         let (consumer, from) = client.reset_consumer(subject, name, to).await.during(step)?;
+        let undo_to = acked_to.min(from);
         let next = consumer.next_sequence;
         let value = || {
             let mut value = describe(&consumer);
             value["moved_from"] = from.into();
+            value["undo_to"] = undo_to.into();
             value
         };
         let words = || line(rooms, subject, format!("{name}\tmoved\tfrom sequence {from} to {next}"));
         out.either("consumer", value, words)?;
-        out.hint(format!("to undo this, run: unibusctl consumer reset {subject} {name} --to {from}"));
+        if undo_to < from {
+            out.hint(format!(
+                "sequence {undo_to} was not acknowledged; undoing the reset delivers every message from there on \
+                 again, including acknowledged ones"
+            ));
+        }
+        out.hint(format!("to undo this, run: unibusctl consumer reset {subject} {name} --to {undo_to}"));
     }
     Ok(())
 }

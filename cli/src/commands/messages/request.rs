@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +12,9 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::subject::Subject;
 
-use super::program::{self, Input};
-use super::sink::Sink;
+use super::program::environment::Environment;
+use super::program::{self, Input, NotStarted, Outputs, Program};
+use super::sink::{Form, Sink};
 use crate::args::{Global, ReplyArgs, RequestArgs};
 use crate::body;
 use crate::exit::{Failure, Happened, Result};
@@ -56,7 +56,7 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
     }
     let ends_line = reply.message.body.ends_with(b"\n");
     if out.json {
-        let mut sink = Sink::new(false, out)?;
+        let mut sink = Sink::new(Form::Full, out)?;
         sink.write(&Item::Message(reply.message))?;
         sink.flush()?;
     }
@@ -110,9 +110,13 @@ pub async fn reply(args: &ReplyArgs, global: &Global, out: Output) -> Result<()>
 /// The output of the command, or the reason why there is no answer.
 async fn answer(command: &[String], streams: bool, asked: &Request) -> std::result::Result<Vec<u8>, String> {
     let [name, arguments @ ..] = command else { return Err("there is nothing to run".into()) };
-    let child = program::command(name, arguments, &asked.message).stdout(Stdio::piped()).spawn();
-    let mut child = child.map_err(|error| format!("run {name:?}: {error}"))?;
-    let mut output = child.stdout.take().expect("it is piped");
+    let (mut output, stdout) = program::output_pipe().map_err(|error| format!("run {name:?}: {error}"))?;
+    let outputs = Outputs { stdout: Some(stdout), stderr: None };
+    let started = Program::start(name, arguments, &Environment::of(&asked.message), outputs).await;
+    let program = started.map_err(|error| match error {
+        NotStarted::Program(why) => format!("run {name:?}: {why}"),
+        NotStarted::Setup(why) => format!("prepare to run {name:?}: {why}"),
+    })?;
     let mut written = Vec::new();
     let reading = async {
         loop {
@@ -140,9 +144,9 @@ async fn answer(command: &[String], streams: bool, asked: &Request) -> std::resu
     };
     let input = Input::Body(asked.message.body.clone());
     let reading = async { reading.await.map_err(|error| error.to_string()) };
-    let ended = tokio::try_join!(program::run(child, input), reading);
-    let (ended, ()) = ended.map_err(|error| format!("{name:?}: {error}"))?;
-    if ended.status.success() { Ok(written) } else { Err(format!("{name:?} ended with {}", ended.status)) }
+    let ended = tokio::try_join!(program.run(input), reading);
+    let (status, ()) = ended.map_err(|error| format!("{name:?}: {error}"))?;
+    if status.success() { Ok(written) } else { Err(format!("{name:?} ended with {status}")) }
 }
 
 #[cfg(test)]

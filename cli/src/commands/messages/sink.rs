@@ -23,12 +23,42 @@ const WRITE_BYTES: usize = 128 << 10;
 /// Characters of a body that are shown on a terminal; in a pipe it is complete.
 const PREVIEW_WIDTH: usize = 200;
 
+/// The parts of messages that the user wants to see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// Metadata and body, as text or JSON.
+    Full,
+    /// The bodies, with nothing between them.
+    Raw,
+    /// The bodies, each ending with a newline.
+    Lines,
+}
+
+impl Form {
+    /// The form that `--raw` and `--lines` select.
+    pub fn of(raw: bool, lines: bool) -> Self {
+        match (raw, lines) {
+            (_, true) => Self::Lines,
+            (true, false) => Self::Raw,
+            (false, false) => Self::Full,
+        }
+    }
+}
+
 /// The format of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
     Raw,
+    Lines,
     Json,
     Text { width: Option<usize> },
+}
+
+impl Style {
+    /// The bytes that follow a body with this last byte.
+    fn ending_after(self, last_byte: Option<u8>) -> &'static [u8] {
+        if self == Self::Lines && last_byte != Some(b'\n') { b"\n" } else { b"" }
+    }
 }
 
 /// Writes items to standard output.
@@ -59,14 +89,15 @@ impl PassedOver {
 }
 
 impl Sink {
-    /// Writes to standard output; `raw` selects only the bodies.
-    pub fn new(raw: bool, out: Output) -> Result<Self> {
+    /// Writes to standard output.
+    pub fn new(form: Form, out: Output) -> Result<Self> {
         // The standard library's own standard output flushes after each line.
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        let style = match () {
-            () if raw => Style::Raw,
-            () if out.json => Style::Json,
-            () => Style::Text { width: out.out_tty.then_some(PREVIEW_WIDTH) },
+        let style = match form {
+            Form::Raw => Style::Raw,
+            Form::Lines => Style::Lines,
+            Form::Full if out.json => Style::Json,
+            Form::Full => Style::Text { width: out.out_tty.then_some(PREVIEW_WIDTH) },
         };
         let writer = BufWriter::with_capacity(WRITE_BYTES, stdout);
         let (unopened, files) = (PassedOver::default(), PassedOver::default());
@@ -75,7 +106,12 @@ impl Sink {
 
     /// Returns whether only bodies are written.
     pub fn is_raw(&self) -> bool {
-        self.style == Style::Raw
+        matches!(self.style, Style::Raw | Style::Lines)
+    }
+
+    /// The bytes that follow the content of a file with this last byte.
+    pub fn ending_after(&self, last_byte: Option<u8>) -> &'static [u8] {
+        self.style.ending_after(last_byte)
     }
 
     /// Writes an item.
@@ -112,7 +148,7 @@ impl Sink {
         self.last = place(message).or(self.last);
         self.unopened.note(message);
         match self.style {
-            Style::Raw => Ok(()),
+            Style::Raw | Style::Lines => Ok(()),
             Style::Json => {
                 let mut value = describe(message);
                 value["body"] = Value::Null;
@@ -134,7 +170,7 @@ impl Sink {
     /// Writes a line in place of a change of members that no member has signed, whatever a node says.
     pub fn write_doubted(&mut self, change: &RosterChange, refusal: Refusal) -> io::Result<()> {
         match self.style {
-            Style::Raw => Ok(()),
+            Style::Raw | Style::Lines => Ok(()),
             Style::Json => {
                 let mut value = describe_roster(change);
                 value["refused"] = refusal.as_str().into();
@@ -180,7 +216,7 @@ impl Sink {
         let (subject, sequence) = self.files.first.as_ref()?;
         let files = count(self.files.count, "file");
         Some(format!(
-            "skipped {files}, because --raw does not print the content of files; to download the first file, run: \
+            "skipped {files}, because --raw and --lines do not print the content of files; to download the first file, run: \
              unibusctl blob get {subject}/{sequence}"
         ))
     }
@@ -208,9 +244,12 @@ impl Sink {
 
 fn write_item(writer: &mut impl Write, item: &Item, style: Style) -> io::Result<()> {
     match (style, item) {
-        (_, Item::CaughtUp) | (Style::Raw, Item::Roster(_)) => Ok(()),
-        (Style::Raw, Item::Message(message)) if message.blob().is_some() => Ok(()),
-        (Style::Raw, Item::Message(message)) => writer.write_all(&message.body),
+        (_, Item::CaughtUp) | (Style::Raw | Style::Lines, Item::Roster(_)) => Ok(()),
+        (Style::Raw | Style::Lines, Item::Message(message)) if message.blob().is_some() => Ok(()),
+        (Style::Raw | Style::Lines, Item::Message(message)) => {
+            writer.write_all(&message.body)?;
+            writer.write_all(style.ending_after(message.body.last().copied()))
+        }
         (Style::Json, Item::Message(message)) => writeln!(writer, "{}", with_schema("message", describe(message))),
         (Style::Json, Item::Roster(change)) => {
             writeln!(writer, "{}", with_schema("roster_event", describe_roster(change)))

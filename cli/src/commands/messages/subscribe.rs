@@ -8,7 +8,7 @@ use unibus_client::{Item, Messages, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 
 use super::range::Range;
-use super::sink::Sink;
+use super::sink::{Form, Sink};
 use crate::args::{Global, SubArgs};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
@@ -23,8 +23,9 @@ const SLACK: Duration = Duration::from_millis(300);
 
 /// Runs `sub`.
 pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
-    if args.raw && out.json {
-        return Err(Failure::usage("sub: found both --raw and --json, expected one of them"));
+    if (args.raw || args.lines) && out.json {
+        let flag = if args.lines { "--lines" } else { "--raw" };
+        return Err(Failure::usage(format!("sub: found both {flag} and --json, expected one of them")));
     }
     let (client, waits) = Waits::open(global, out)?;
     let step = format!("subscribe to {}", args.filter);
@@ -50,7 +51,8 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         () = &mut stop => return Err(Failure::interrupted()),
         () = reader::gone(reader.as_ref()) => return Err(unread()),
     };
-    let mut pump = Pump { messages, sink: Sink::new(args.raw, out)?, waits, until_ms: range.until_ms };
+    let mut pump =
+        Pump { messages, sink: Sink::new(Form::of(args.raw, args.lines), out)?, waits, until_ms: range.until_ms };
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_given("--timeout", std::env::args_os());
     let ended = tokio::select! {

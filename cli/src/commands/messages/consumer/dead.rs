@@ -9,7 +9,7 @@ use unibus_proto::v1::DeadMessage;
 use super::mover::Mover;
 use super::{find, line, own_sequences, subjects_with};
 use crate::args::DeadCommand;
-use crate::commands::messages::sink::Sink;
+use crate::commands::messages::sink::{Form, Sink};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
 use crate::session::{During, bus};
@@ -100,7 +100,7 @@ async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence:
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
     };
     let found = read(&mut letters, (subject, name, sequence), &step).await?;
-    let mut sink = Sink::new(false, out)?;
+    let mut sink = Sink::new(Form::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
         None => sink.write(&Item::Message(found.message))?,

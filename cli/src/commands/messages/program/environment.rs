@@ -1,0 +1,91 @@
+//! The environment variables that describe a message to a program.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use unibus_client::Received;
+use unibus_proto::v1::Header;
+
+/// Prefix of the variable of each header. It keeps publishers from setting variables such as `PATH`.
+const HEADER_PREFIX: &str = "UNIBUS_HEADER_";
+/// Variables that only some messages have, besides those of headers.
+const OPTIONAL: [&str; 3] = ["UNIBUS_SEQUENCE", "UNIBUS_DELIVERIES", "UNIBUS_FILE"];
+
+/// The variables of one message.
+pub struct Environment(BTreeMap<String, String>);
+
+impl Environment {
+    /// The subject, author and headers of a message.
+    pub fn of(message: &Received) -> Self {
+        let headers = message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value }));
+        let mut environment = Self(header_variables(&message.headers));
+        environment.set("UNIBUS_SUBJECT", &message.subject);
+        environment.set("UNIBUS_USER", &message.user);
+        environment.set("UNIBUS_HEADERS", &Value::from_iter(headers));
+        environment
+    }
+
+    /// Sets a variable.
+    pub fn set(&mut self, name: &str, value: &impl ToString) {
+        self.0.insert(name.into(), value.to_string());
+    }
+
+    /// Gives a command the variables. It inherits none that describe another message, as in a worker that was itself
+    /// started for a message.
+    pub fn apply(&self, command: &mut Command) {
+        for (name, _) in std::env::vars_os() {
+            if name.to_str().is_some_and(|name| name.starts_with(HEADER_PREFIX) || OPTIONAL.contains(&name)) {
+                command.env_remove(name);
+            }
+        }
+        command.envs(&self.0);
+    }
+}
+
+/// One variable for each header, with the last value if the header is repeated. There is none for a value with NUL,
+/// which a variable cannot hold, or for different names that map to one variable, because one could pose as the other.
+fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
+    let last_values: BTreeMap<_, _> = headers.iter().map(|header| (&header.name, &header.value)).collect();
+    let mut candidates = BTreeMap::<_, Vec<_>>::new();
+    for (name, value) in last_values {
+        if let Some(variable) = variable_of(name) {
+            candidates.entry(variable).or_default().push(value);
+        }
+    }
+    let unambiguous = |(variable, values): (String, Vec<&String>)| match values[..] {
+        [value] if !value.contains('\0') => Some((variable, value.clone())),
+        _ => None,
+    };
+    candidates.into_iter().filter_map(unambiguous).collect()
+}
+
+/// The variable of a header: `trace-id` becomes `UNIBUS_HEADER_TRACE_ID`. `None` if the name is not ASCII.
+fn variable_of(header: &str) -> Option<String> {
+    let mapped = header.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
+    header.is_ascii().then(|| HEADER_PREFIX.chars().chain(mapped).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(headers: &[(&str, &str)]) -> Vec<String> {
+        let headers = headers.iter().map(|&(name, value)| Header { name: name.into(), value: value.into() });
+        let variables = header_variables(&headers.collect::<Vec<_>>());
+        variables.iter().map(|(name, value)| format!("{name}={value}")).collect()
+    }
+
+    #[test]
+    fn names_become_shell_names_and_values_stay_as_they_are() {
+        assert_eq!(variables(&[("trace-id", "$(id) 'ü'\n")]), ["UNIBUS_HEADER_TRACE_ID=$(id) 'ü'\n"]);
+        assert_eq!(variables(&[("a=b c", "")]), ["UNIBUS_HEADER_A_B_C="]);
+        assert_eq!(variables(&[("a", "first"), ("a", "last")]), ["UNIBUS_HEADER_A=last"]);
+    }
+
+    #[test]
+    fn headers_that_a_variable_would_misrepresent_get_none() {
+        let headers = [("a-b", "1"), ("A_B", "2"), ("größe", "3"), ("nul", "4"), ("nul", "4\0x"), ("ok", "5")];
+        assert_eq!(variables(&headers), ["UNIBUS_HEADER_OK=5"]);
+    }
+}
