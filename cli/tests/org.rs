@@ -1,6 +1,10 @@
-//! Tests of `export` and `apply` against three real nodes.
+//! Tests of `export` and `apply` against real nodes.
+
+use std::fs;
 
 use crate::dev::Dev;
+use crate::forms;
+use crate::node::{Node, Said};
 
 const WANTED: &str = r#"
 [grants.bob]
@@ -38,7 +42,7 @@ fn a_cluster_becomes_what_a_file_says() {
     let removed = dev.ok("unibusctl apply wanted.toml --remove members");
     assert_eq!(removed, "- member bob of room ops.log\n");
 
-    let more = dev.ok("sed '/retain_work/d' wanted.toml > more.toml && unibusctl apply more.toml");
+    let more = dev.ok("sed '/retain_work/s/true/false/' wanted.toml > more.toml && unibusctl apply more.toml");
     assert_eq!(more, "~ room ops.log: 7d\n");
     assert_eq!(dev.ok("unibusctl apply wanted.toml"), "", "finished messages would go");
     let fewer = dev.ok("unibusctl room update ops.log --retain work");
@@ -75,4 +79,102 @@ fn a_revoked_user_is_reinstated_only_by_name() {
 
     assert_eq!(dev.ok("unibusctl apply org.toml --reinstate bob"), "+ access of user bob\n");
     assert_eq!(status(), "active\n");
+}
+
+/// A node with the user bob.
+fn node_with_bob() -> Node {
+    let node = Node::start();
+    node.ok("identity new bob");
+    node.ok("user add bob --key bob.pub");
+    node
+}
+
+fn apply(node: &Node, text: impl AsRef<[u8]>, flags: &str) -> Said {
+    fs::write(node.path().join("org.toml"), text).unwrap();
+    node.shell(&format!("u apply org.toml {flags}"))
+}
+
+/// The line of bob's key in the file.
+fn key_of_bob(node: &Node) -> String {
+    node.ok("export | grep -A1 '^.users.bob' | tail -n1")
+}
+
+#[test]
+fn omitted_settings_stay_and_an_export_undoes_later_changes() {
+    let node = node_with_bob();
+    node.ok("user role bob admin");
+    node.ok("room create team.a --retain-age 7d --retain work --share-history");
+    node.ok("room create ops.b --plaintext");
+    let exported = node.ok("export");
+    let explicit = node.ok("export --all-settings");
+    assert!(!exported.contains("none") && explicit.contains("retain_age = \"none\""), "{exported}{explicit}");
+
+    let text = format!("[users.bob]\n{}[rooms.'team.a']\nretain_messages = 'none'\n[rooms.'ops.b']", key_of_bob(&node));
+    let said = apply(&node, text, "");
+    assert_eq!((said.code, &*said.out), (Some(0), ""), "{}", said.err);
+    let said = apply(&node, "rooms.'team.a'.retain_age = '8d'", "");
+    assert_eq!(said.out, "~ room team.a: until acknowledged, 8d, history shared\n");
+    assert_eq!(node.ok("export"), exported.replace("\"7d\"", "\"8d\""));
+
+    node.ok("room update ops.b --retain work --retain-age 1h --retain-bytes 1MiB --retain-messages 5");
+    assert_eq!(apply(&node, explicit, "--remove messages").code, Some(0));
+    assert_eq!(node.ok("export"), exported);
+}
+
+#[test]
+fn the_last_member_is_removed_by_an_empty_table() {
+    let node = node_with_bob();
+    apply(&node, "[rooms.ops.members]\nbob = 'reader'", "");
+
+    let said = apply(&node, "[rooms.ops]", "--remove members");
+    assert!(said.out.is_empty() && said.err.contains("add the line [rooms.\"ops\".members]"), "{said:?}");
+    assert_eq!(apply(&node, "[rooms.\"ops\".members]", "--remove members").out, "- member bob of room ops\n");
+}
+
+#[test]
+fn the_dry_run_and_the_real_run_agree() {
+    let node = node_with_bob();
+    node.ok("room create plain --plaintext");
+    node.ok("room create live --ephemeral");
+    node.ok("consumer put plain w --key host");
+    node.ok("room create bobs --plaintext");
+    node.ok("room member add bobs bob --role admin");
+    node.ok("room member role bobs alice member");
+    node.ok("grant remove @admin create '>'");
+    let gone = format!("[users.gone]\n{}revoked = true\n", key_of_bob(&node));
+    let limits = "ack_wait = '12h', retry = '1h', deliveries_max = 1000, unacked_max = 1024";
+
+    for (text, code) in [
+        ("rooms.new.consumers.w.deliveries_max = 1001".to_owned(), 2),
+        ("rooms.new.consumers.w.ack_wait = '999ms'".into(), 2),
+        ("rooms.new.consumers.w.retry = '61m'".into(), 2),
+        (format!("rooms.plain.consumers.limits = {{ {limits} }}"), 0),
+        ("rooms.plain.consumers.w.key = 'user'".into(), 3),
+        ("rooms.plain.share_history = true".into(), 3),
+        ("rooms.live.retain_age = '1d'".into(), 3),
+        ("rooms.bobs.consumers.w = {}".into(), 0),
+        ("rooms.bobs.members.bob = 'reader'".into(), 3),
+        (format!("{gone}[rooms.plain.members]\ngone = 'reader'\n[grants.gone]\nx = ['publish']"), 3),
+        ("rooms.new.members.bob = 'reader'".into(), 3),
+        ("grants.alice.'>' = ['create']\nrooms.new.members.bob = 'reader'".into(), 0),
+        ("rooms.queue = { share_history = true, retain_work = true, forward_secret = true }".into(), 3),
+        ("grants.alice.bobs = ['manage']\nrooms.bobs.members.bob = 'reader'".into(), 3),
+    ] {
+        let before = node.ok("export");
+        let dry = apply(&node, &text, "--dry-run");
+        assert_eq!(node.ok("export"), before);
+        let real = apply(&node, &text, "");
+        assert_eq!((dry.code, real.code), (Some(code), Some(code)), "{text}: {dry:?} {real:?}");
+        assert_eq!(dry.out, real.out, "{text}");
+        assert!(code != 2 || node.ok("export") == before, "{text}: an invalid file changes nothing");
+    }
+}
+
+#[test]
+fn the_file_is_read_however_it_was_saved() {
+    let node = Node::start();
+    for (form, bytes) in forms::of_quoted("[rooms.\"ops.log\"]\nretain_age = \"7d\"\n") {
+        let said = apply(&node, bytes, "--dry-run");
+        assert_eq!(said.out, "+ room ops.log\n", "{form}: {}", said.err);
+    }
 }

@@ -319,7 +319,11 @@ pub enum Command {
         before_help = "Examples:\n  unibusctl export > org.toml",
         after_help = "Next: unibusctl apply FILE --dry-run"
     )]
-    Export,
+    Export {
+        /// Also write the room settings that are off or unlimited, so that `apply` undoes later changes to them
+        #[arg(long)]
+        all_settings: bool,
+    },
     #[allow(missing_docs)]
     Apply(ApplyArgs),
     /// Creates and verifies backups of the whole cluster

@@ -12,14 +12,15 @@ use unibus_proto::id::Handle;
 /// changed, - removed). It is safe to run repeatedly.
 ///
 /// By default, users, grants, rooms, members and consumers that exist in the cluster but are not in the file are kept.
-/// To remove them, name the kinds of object with --remove, such as `--remove users,grants`. If the file's section for a
-/// kind is missing or empty, no objects of that kind are removed.
+/// To remove them, name the kinds of object with --remove, such as `--remove users,grants`. An empty table, such as
+/// `members = {}`, lists no objects, so all of them are removed. If the table is missing, none are removed.
 ///
-/// If the file lists a room or a user but omits one of its settings, that setting is reset to its default. Omitted
-/// settings of a consumer, and a room's `forward_secret`, keep their values.
+/// Settings that the file omits keep their values, or get their defaults in a new user, room or consumer. To lift a
+/// limit, write it out, as in `retain_age = "none"`.
 ///
 /// A user whose access was revoked stays revoked, even if the file lists the user as active, unless you name the user
-/// with --reinstate. If a change cannot be made, the command prints the reason and exits with code 3.
+/// with --reinstate. If the file is invalid, nothing is changed. If the cluster does not allow one change, the command
+/// makes the others, prints the reason and exits with code 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -31,7 +32,7 @@ use unibus_proto::id::Handle;
 pub struct ApplyArgs {
     /// A TOML file in the format that `unibusctl export` prints; `-` reads standard input
     pub file: PathBuf,
-    /// Only print what would be changed
+    /// Only print what would be changed and what would be refused, and exit with the code of the real run
     #[arg(long)]
     pub dry_run: bool,
     /// Also remove objects of these kinds if the file does not list them

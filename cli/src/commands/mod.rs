@@ -62,7 +62,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Check(args) => return Ok(check::run(args, global, out).await),
         Command::Verify(_) => return verify::run(global, out).await,
         Command::Audit(command) => audit::run(command, global, out).await?,
-        Command::Export => org::export(global, out).await?,
+        Command::Export { all_settings } => org::export(*all_settings, global, out).await?,
         Command::Apply(args) => return org::apply(args, global, out).await,
         Command::Backup(command) => return backup::run(command, global, out).await,
         Command::Group(command) => group::run(command, global, out).await?,

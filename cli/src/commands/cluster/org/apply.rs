@@ -6,7 +6,7 @@ use std::str::FromStr;
 use unibus_client::{Client, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Right, RoomPolicy};
+use unibus_proto::v1::Right;
 
 use super::file::GrantedRight;
 use super::plan::Change;
@@ -31,15 +31,9 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::Withdraw { from, filter, rights } => {
             client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
         }
-        Change::CreateRoom { subject, room } => {
-            let settings = room.settings(room.policy());
-            let settings = if room.retain_work { settings.until_acked(true) } else { settings };
-            client.create_room_with(&of(subject)?, settings).await.map(drop)
-        }
-        Change::UpdateRoom { subject, room } => {
-            let change = |known: RoomSettings| {
-                room.settings(RoomPolicy { sign: known.policy.sign, ..room.policy() }).until_acked(room.retain_work)
-            };
+        Change::CreateRoom { subject, room } => client.create_room_with(&of(subject)?, room.settings()).await.map(drop),
+        Change::UpdateRoom { subject, room, .. } => {
+            let change = |known: RoomSettings| room.settings_over(known.policy);
             client.update_room_with(&of::<Subject>(subject)?, change).await.map(drop)
         }
         Change::RemoveRoom { subject } => client.remove_room(&of::<Subject>(subject)?).await,
@@ -90,19 +84,7 @@ impl fmt::Display for Change {
             Self::Grant { to, filter, rights } => write!(f, "+ grant to {to}: {} {filter}", list(rights)),
             Self::Withdraw { from, filter, rights } => write!(f, "- grant to {from}: {} {filter}", list(rights)),
             Self::CreateRoom { subject, .. } => write!(f, "+ room {subject}"),
-            Self::UpdateRoom { subject, room } => {
-                write!(
-                    f,
-                    "~ room {subject}: {}",
-                    crate::commands::rooms::room::retention_words(&room.policy(), room.retain_work)
-                )?;
-                f.write_str(if room.share_history { ", history shared" } else { "" })?;
-                f.write_str(match room.forward_secret {
-                    Some(true) => ", forward-secret",
-                    Some(false) => ", keyrings",
-                    None => "",
-                })
-            }
+            Self::UpdateRoom { subject, result, .. } => write!(f, "~ room {subject}: {result}"),
             Self::RemoveRoom { subject } => write!(f, "- room {subject}, with all messages"),
             Self::AddMember { subject, user, role } => write!(f, "+ member {user} of room {subject}: {}", lower(role)),
             Self::SetMember { subject, user, role } => write!(f, "~ member {user} of room {subject}: {}", lower(role)),

@@ -1,29 +1,32 @@
 //! The file of `export` and `apply`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use unibus_client::RoomSettings;
-use unibus_proto::id::{ConsumerName, Handle};
-use unibus_proto::principal::Principal;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::input::text;
 use unibus_proto::v1::{self, ConsumerSettings, Right, RoomPolicy, RoomRetention, RoomRole, UserRole};
 
-/// The wanted state of a cluster, or the present one. An empty list says nothing.
+/// Rights by user or role, then by filter.
+pub type Grants = BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>;
+
+/// A table of objects by name. A missing table says nothing, whereas an empty one says that there are none.
+pub type Table<T> = Option<BTreeMap<String, T>>;
+
+/// The wanted state of a cluster, or the present one. What is not given stays as it is, or gets its default in a new
+/// object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Org {
     /// Users, by handle.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub users: BTreeMap<String, User>,
-    /// Rights by user or role, then by filter.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub grants: BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>,
+    #[serde(skip_serializing_if = "is_empty")]
+    pub users: Table<User>,
+    /// Grants.
+    #[serde(skip_serializing_if = "is_empty")]
+    pub grants: Option<Grants>,
     /// Rooms, by subject.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub rooms: BTreeMap<String, Room>,
+    #[serde(skip_serializing_if = "is_empty")]
+    pub rooms: Table<Room>,
 }
 
 /// A user.
@@ -34,8 +37,8 @@ pub struct User {
     #[serde(with = "key")]
     pub key: [u8; 32],
     /// The role in the cluster.
-    #[serde(default)]
-    pub role: Role,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
     /// True if the user has no access.
     #[serde(default, skip_serializing_if = "is_false")]
     pub revoked: bool,
@@ -74,44 +77,39 @@ pub enum MemberRole {
 }
 
 /// A room.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Room {
     /// False if the nodes can read it.
-    pub encrypted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
     /// False if its messages go to the current subscribers only.
-    pub stored: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored: Option<bool>,
     /// True if later members can read earlier messages.
-    #[serde(skip_serializing_if = "is_false")]
-    pub share_history: bool,
-    /// True if keys travel only in letters, false for keyrings. If it is not given, a room keeps its kind of keys, and a
-    /// new one gets the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share_history: Option<bool>,
+    /// True if keys travel only in letters, false for keyrings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forward_secret: Option<bool>,
     /// True if messages go once every consumer has acknowledged them.
-    #[serde(skip_serializing_if = "is_false")]
-    pub retain_work: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retain_work: Option<bool>,
     /// The time for which messages are kept, in milliseconds; 0: for ever.
-    #[serde(with = "age", skip_serializing_if = "is_zero")]
-    pub retain_age: u64,
+    #[serde(with = "age_limit", skip_serializing_if = "Option::is_none")]
+    pub retain_age: Option<u64>,
     /// The bytes that are kept; 0: all.
-    #[serde(with = "size", skip_serializing_if = "is_zero")]
-    pub retain_bytes: u64,
+    #[serde(with = "size_limit", skip_serializing_if = "Option::is_none")]
+    pub retain_bytes: Option<u64>,
     /// The number of entries that are kept; 0: all.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub retain_messages: u64,
+    #[serde(deserialize_with = "count_limit", skip_serializing_if = "Option::is_none")]
+    pub retain_messages: Option<u64>,
     /// Roles, by handle.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub members: BTreeMap<String, MemberRole>,
+    #[serde(skip_serializing_if = "is_empty")]
+    pub members: Table<MemberRole>,
     /// Consumers of the user who runs the command, by name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub consumers: BTreeMap<String, Consumer>,
-}
-
-impl Default for Room {
-    fn default() -> Self {
-        Self::of(RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() }, false)
-    }
+    #[serde(skip_serializing_if = "is_empty")]
+    pub consumers: Table<Consumer>,
 }
 
 /// A consumer. What is not given stays as it is, or has its default.
@@ -136,6 +134,20 @@ pub struct Consumer {
     /// Pause before a failed message is delivered again, in milliseconds.
     #[serde(with = "age", skip_serializing_if = "is_zero")]
     pub retry: u64,
+}
+
+/// The objects of a table, with their names.
+pub fn entries<T>(table: &Table<T>) -> impl Iterator<Item = (&String, &T)> {
+    table.iter().flatten()
+}
+
+/// The object of a name.
+pub fn get<'a, T>(table: &'a Table<T>, name: &str) -> Option<&'a T> {
+    table.as_ref()?.get(name)
+}
+
+fn is_empty<T>(table: &Table<T>) -> bool {
+    entries(table).next().is_none()
 }
 
 fn is_false(value: &bool) -> bool {
@@ -175,98 +187,132 @@ mod age {
     }
 }
 
-/// Sizes as `64MiB` or `1000000B`.
-mod size {
+/// Limits on the age as `7d` or `none`.
+mod age_limit {
+    use serde::{Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(ms: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        match ms {
+            None | Some(0) => serializer.serialize_str("none"),
+            Some(ms) => super::age::serialize(ms, serializer),
+        }
+    }
+
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+        super::age::deserialize(deserializer).map(Some)
+    }
+}
+
+/// Limits on the size as `64MiB`, `1000000B` or `none`.
+mod size_limit {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub fn serialize<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        let Some(bytes @ 1..) = *bytes else { return serializer.serialize_str("none") };
         let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
         let (unit, name) = units.into_iter().find(|(unit, _)| bytes.is_multiple_of(*unit)).unwrap_or((1, "B"));
         serializer.serialize_str(&format!("{}{name}", bytes / unit))
     }
 
-    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<u64, D::Error> {
-        crate::parse::retain_bytes(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+        crate::parse::retain_bytes(&String::deserialize(deserializer)?).map(Some).map_err(serde::de::Error::custom)
+    }
+}
+
+/// Reads a limit on the number of messages: a number, or `none` like the other limits.
+fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let found = toml::Value::deserialize(deserializer)?;
+    match &found {
+        toml::Value::Integer(count @ 0..) => Ok(Some(count.cast_unsigned())),
+        toml::Value::String(word) if word == "none" => Ok(Some(0)),
+        _ => Err(serde::de::Error::custom(format!(
+            "found {found}, expected a number such as 100000, or 0 or \"none\" for no limit"
+        ))),
     }
 }
 
 impl Org {
-    /// Reads the text of a file. Nothing in it is left to be refused later for its form.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let org: Self = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
-        org.users.keys().try_for_each(|user| check::<Handle>("users", user))?;
-        for (principal, filters) in &org.grants {
-            check::<Principal>("grants", principal)?;
-            filters.keys().try_for_each(|filter| check::<SubjectFilter>("grants", filter))?;
-        }
-        for (subject, room) in &org.rooms {
-            check::<Subject>("rooms", subject)?;
-            let step = format!("rooms.{subject:?}");
-            room.members.keys().try_for_each(|user| check::<Handle>(&step, user))?;
-            room.consumers.keys().try_for_each(|name| check::<ConsumerName>(&step, name))?;
-            let is_bounded = room.retain_work || room.policy().retention.is_some();
-            if !room.stored && (is_bounded || room.share_history || !room.consumers.is_empty()) {
-                return Err(format!(
-                    "{step}: the room stores no messages (`stored = false`), so it cannot have retention limits, \
-                     shared history or consumers; remove those settings from the file"
-                ));
-            }
-            if !room.encrypted && room.forward_secret.is_some() {
-                return Err(format!(
-                    "{step}: the room is plaintext (`encrypted = false`), so it has no keys; remove `forward_secret` \
-                     from the file"
-                ));
-            }
-        }
+    /// Reads the text of a file, and refuses what no cluster would accept.
+    pub fn parse(written: &str) -> Result<Self, String> {
+        let org = text::parse(written, |written| toml::from_str(written));
+        let org = org.map_err(|error: toml::de::Error| error.to_string().trim_end().to_owned())?;
+        super::check::org(&org)?;
         Ok(org)
     }
 }
 
-fn check<T: FromStr<Err: Display>>(place: &str, text: &str) -> Result<(), String> {
-    text.parse::<T>().map(drop).map_err(|error| format!("{place}: {error}"))
-}
-
 impl Room {
-    /// A room of this policy, without members; `retain_work` is no part of the policy.
-    pub fn of(policy: RoomPolicy, retain_work: bool) -> Self {
-        let RoomRetention { max_age_ms, max_bytes, max_messages } = policy.retention.unwrap_or_default();
+    /// The settings of a room of the cluster. All that apply to its kind are given, except
+    /// `forward_secret = false`, which a cluster without keyrings would refuse.
+    pub fn of(room: &v1::Room) -> Self {
+        let RoomPolicy { encrypt, persist, share_history, retention, .. } = room.policy.unwrap_or_default();
+        let RoomRetention { max_age_ms, max_bytes, max_messages } = retention.unwrap_or_default();
         Self {
-            encrypted: policy.encrypt,
-            stored: policy.persist,
-            share_history: policy.share_history,
-            forward_secret: None,
-            retain_work,
-            retain_age: max_age_ms,
-            retain_bytes: max_bytes,
-            retain_messages: max_messages,
-            members: BTreeMap::new(),
-            consumers: BTreeMap::new(),
+            encrypted: Some(encrypt),
+            stored: Some(persist),
+            share_history: (encrypt && persist).then_some(share_history),
+            forward_secret: (encrypt && !room.keyrings).then_some(true),
+            retain_work: persist.then_some(room.until_acked),
+            retain_age: persist.then_some(max_age_ms),
+            retain_bytes: persist.then_some(max_bytes),
+            retain_messages: persist.then_some(max_messages),
+            members: None,
+            consumers: None,
         }
     }
 
-    /// Settings with this policy and the room's kind of keys.
-    pub fn settings(&self, policy: RoomPolicy) -> RoomSettings {
-        let settings = RoomSettings::new(policy);
-        match self.forward_secret {
-            Some(forward_secret) => settings.keyrings(!forward_secret),
-            None => settings,
+    /// Leaves out the settings that are off or unlimited.
+    pub fn omit_defaults(&mut self) {
+        for switch in [&mut self.share_history, &mut self.retain_work] {
+            switch.take_if(|is_on| !*is_on);
+        }
+        for limit in [&mut self.retain_age, &mut self.retain_bytes, &mut self.retain_messages] {
+            limit.take_if(|limit| *limit == 0);
         }
     }
 
-    /// The policy of the room.
-    pub fn policy(&self) -> RoomPolicy {
+    /// The settings of this room as the nodes describe them.
+    pub fn described(&self) -> v1::Room {
+        let policy = self.policy();
+        let keyrings = policy.encrypt && self.forward_secret != Some(true);
+        v1::Room { policy: Some(policy), until_acked: self.is_work(), keyrings, ..v1::Room::default() }
+    }
+
+    /// The settings that are given, on top of the policy `base`.
+    pub fn settings_over(&self, base: RoomPolicy) -> RoomSettings {
+        let before = base.retention.unwrap_or_default();
         let retention = RoomRetention {
-            max_age_ms: self.retain_age,
-            max_bytes: self.retain_bytes,
-            max_messages: self.retain_messages,
+            max_age_ms: self.retain_age.unwrap_or(before.max_age_ms),
+            max_bytes: self.retain_bytes.unwrap_or(before.max_bytes),
+            max_messages: self.retain_messages.unwrap_or(before.max_messages),
         };
-        RoomPolicy {
-            encrypt: self.encrypted,
-            persist: self.stored,
-            share_history: self.share_history,
+        let mut settings = RoomSettings::new(RoomPolicy {
+            encrypt: self.encrypted.unwrap_or(base.encrypt),
+            persist: self.stored.unwrap_or(base.persist),
+            share_history: self.share_history.unwrap_or(base.share_history),
             retention: Some(retention).filter(|retention| *retention != RoomRetention::default()),
-            ..RoomPolicy::default()
-        }
+            ..base
+        });
+        settings.until_acked = self.retain_work;
+        settings.keyrings = self.forward_secret.map(|forward_secret| !forward_secret);
+        settings
+    }
+
+    /// The settings of a new room, with defaults for those that are not given.
+    pub fn settings(&self) -> RoomSettings {
+        let mut settings = self.settings_over(RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() });
+        settings.until_acked = self.is_work().then_some(true);
+        settings
+    }
+
+    /// The policy of the room, with defaults for the settings that are not given.
+    pub fn policy(&self) -> RoomPolicy {
+        self.settings().policy
+    }
+
+    /// Returns whether messages go once every consumer has acknowledged them.
+    pub fn is_work(&self) -> bool {
+        self.retain_work == Some(true)
     }
 }
 

@@ -1,14 +1,19 @@
 //! `export` and `apply`: users, grants, rooms, members and consumers as a file.
 
 mod apply;
+mod check;
 mod file;
 mod plan;
 mod read;
+mod rehearsal;
 
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
 
 use serde_json::json;
+use unibus_proto::input::text;
+use zeroize::Zeroizing;
 
 use crate::again::Again;
 use crate::args::{ApplyArgs, Global};
@@ -17,11 +22,15 @@ use crate::output::{Output, count};
 use crate::session::Session;
 use file::Org;
 use plan::Plan;
+use rehearsal::Rehearsal;
 
 /// `export`.
-pub async fn export(global: &Global, out: Output) -> Result<()> {
+pub async fn export(all_settings: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let org = read::present(&client, None).await?;
+    let mut org = read::present(&client, None).await?;
+    if !all_settings {
+        org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
+    }
     if out.json {
         return out.object("org", serde_json::to_value(&org).map_err(|error| Failure::local(error.to_string()))?);
     }
@@ -35,16 +44,13 @@ pub async fn export(global: &Global, out: Output) -> Result<()> {
 /// `apply`; the number is the exit code.
 pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8> {
     let name = args.file.display();
-    let text = match args.file.as_os_str() == "-" {
-        true => io::read_to_string(io::stdin()),
-        false => fs::read_to_string(&args.file),
-    };
-    let text = text.map_err(|error| Failure::local(format!("read {name}: {error}; nothing was changed")))?;
+    let text =
+        read_text(&args.file).map_err(|error| Failure::local(format!("read {name}: {error}; nothing was changed")))?;
     let wanted = Org::parse(&text).map_err(|why| {
         Failure::usage(format!("{name}: {why}; nothing was changed"))
             .remedy("`unibusctl export` prints an example of the file format")
     })?;
-    let is_active = |user: &str| wanted.users.get(user).is_some_and(|user| !user.revoked);
+    let is_active = |user: &str| file::get(&wanted.users, user).is_some_and(|user| !user.revoked);
     if let Some(user) = args.reinstate.iter().find(|user| !is_active(user.as_str())) {
         let why = format!("--reinstate {user}: {name} does not list {user} as an active user; nothing was changed");
         return Err(Failure::usage(why).remedy("list the user in [users], without `revoked = true`"));
@@ -54,20 +60,28 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
     read::check_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
     })?;
-    let Plan { changes, mut cannot, kept } =
-        Plan::of(&present, &wanted, &args.remove, &args.reinstate, client.identity().handle.as_str());
+
+    let me = client.identity().handle.as_str();
+    let mut plan = Plan::of(&present, &wanted, &args.remove, &args.reinstate, me);
+    let mut rehearsal = match args.dry_run {
+        true => Some(Rehearsal::new(read::with_admin_grants(&client, present).await?, me)),
+        false => None,
+    };
     let mut done = Vec::new();
-    for change in changes {
-        if !args.dry_run
-            && let Err(failure) = apply::make(&client, &change).await
-        {
+    for change in &plan.changes {
+        let made = match &mut rehearsal {
+            Some(rehearsal) => rehearsal.make(change).map_err(Failure::local),
+            None => apply::make(&client, change).await,
+        };
+        if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
                 let step = format!("{change}, after {}", count(done.len() as u64, "change"));
                 return Err(failure
                     .during(step)
                     .remedy("run the same command again; it applies only the remaining changes"));
             }
-            cannot.push(format!("{change}: {}", failure.message));
+            let step = format!("{change}: ");
+            plan.cannot.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
             continue;
         }
         if !out.json {
@@ -75,26 +89,37 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
         }
         done.push(change.to_string());
     }
-    tell(args, &done, &cannot, &kept, out)?;
-    Ok(if cannot.is_empty() { Exit::Done } else { Exit::Partly }.number())
+    tell(args, &done, &plan, out)?;
+    Ok(if plan.cannot.is_empty() { Exit::Done } else { Exit::Partly }.number())
 }
 
-fn tell(
-    args: &ApplyArgs,
-    done: &[String],
-    cannot: &[String],
-    kept: &[(crate::args::Removal, String)],
-    out: Output,
-) -> Result<()> {
+/// Reads a file, or standard input for `-`.
+fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
+    let mut bytes = Vec::new();
+    match path.as_os_str() == "-" {
+        true => io::stdin().read_to_end(&mut bytes)?,
+        false => File::open(path)?.read_to_end(&mut bytes)?,
+    };
+    Ok(text::decode(&bytes)?)
+}
+
+fn tell(args: &ApplyArgs, done: &[String], plan: &Plan, out: Output) -> Result<()> {
+    let Plan { cannot, kept, missing_tables, .. } = plan;
     if out.json {
         let kept: Vec<_> =
             kept.iter().map(|(kind, what)| json!({ "what": what, "remove": kind.to_string() })).collect();
-        let value = json!({ "dry_run": args.dry_run, "changes": done, "cannot": cannot, "kept": kept });
+        let value = json!({ "dry_run": args.dry_run, "changes": done, "cannot": cannot, "kept": kept, "missing_tables": missing_tables });
         return out.object("apply", value);
     }
     cannot.iter().for_each(|why| out.talk(format!("cannot: {why}")));
     kept.iter().for_each(|(kind, what)| out.talk(format!("kept: {what} (--remove {kind})")));
+    for table in missing_tables {
+        out.talk(format!(
+            "kept: all of {table}, because the file lacks that table; to remove them, add the line [{table}]"
+        ));
+    }
     out.hint(match (done.is_empty(), args.dry_run) {
+        (true, _) if !cannot.is_empty() => "nothing was changed".into(),
         (true, _) => "nothing to change".into(),
         (false, true) => format!("nothing was changed\nnext: {}", Again::of_process().without_flag("--dry-run").line()),
         (false, false) => format!("{} made", count(done.len() as u64, "change")),

@@ -1,11 +1,13 @@
 //! The difference between the state of a cluster and the wanted one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use unibus_proto::id::Handle;
 
-use super::file::{Consumer, GrantedRight, MemberRole, Org, Role, Room, User};
+use super::check;
+use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
 use crate::args::Removal;
+use crate::commands::rooms::room::retention_words;
 
 /// A change of one thing.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,7 +20,7 @@ pub enum Change {
     Grant { to: String, filter: String, rights: Vec<GrantedRight> },
     Withdraw { from: String, filter: String, rights: Vec<GrantedRight> },
     CreateRoom { subject: String, room: Room },
-    UpdateRoom { subject: String, room: Room },
+    UpdateRoom { subject: String, room: Room, result: String },
     RemoveRoom { subject: String },
     AddMember { subject: String, user: String, role: MemberRole },
     SetMember { subject: String, user: String, role: MemberRole },
@@ -36,6 +38,8 @@ pub struct Plan {
     pub cannot: Vec<String>,
     /// Differences that stay unless their removal is asked for.
     pub kept: Vec<(Removal, String)>,
+    /// Tables that the file lacks, so that their objects stay although their removal is asked for.
+    pub missing_tables: Vec<String>,
 }
 
 impl Plan {
@@ -69,23 +73,35 @@ impl Differ<'_> {
         }
     }
 
-    fn users(&mut self, present: &BTreeMap<String, User>, wanted: &BTreeMap<String, User>) {
-        for (user, User { key, role, revoked }) in wanted {
+    /// Returns whether the file has the table at `path`, without which no objects of this kind are removed.
+    fn has_table<T>(&mut self, wanted: &Table<T>, kind: Removal, path: &str) -> bool {
+        if wanted.is_none()
+            && self.removes.contains(&kind)
+            && self.plan.missing_tables.last().is_none_or(|last| last != path)
+        {
+            self.plan.missing_tables.push(path.into());
+        }
+        wanted.is_some()
+    }
+
+    fn users(&mut self, present: &Table<User>, wanted: &Table<User>) {
+        for (user, User { key, role, revoked }) in entries(wanted) {
             let user = user.clone();
-            let Some(known) = present.get(&user) else {
+            let Some(known) = get(present, &user) else {
                 if *revoked {
                     continue;
                 }
-                self.plan.changes.push(Change::AddUser { user, key: *key, role: *role });
+                self.plan.changes.push(Change::AddUser { user, key: *key, role: role.unwrap_or_default() });
                 continue;
             };
+            let new_role = role.filter(|role| known.role != Some(*role));
             if known.key != *key {
                 let why = format!(
                     "the key of user {user} in the file differs from the key in the cluster; to replace the key in \
                      the cluster, run: unibusctl user rekey {user} --key FILE"
                 );
                 self.plan.cannot.push(why);
-            } else if user == self.me && (known.role, known.revoked) != (*role, *revoked) {
+            } else if user == self.me && (new_role.is_some() || known.revoked != *revoked) {
                 self.plan.cannot.push(format!(
                     "you are signed in as {user}, and you cannot change your own access; ask another admin to apply \
                      this change"
@@ -107,91 +123,91 @@ impl Differ<'_> {
                     }
                     self.plan.changes.push(Change::Reinstate { user: user.clone() });
                 }
-                if known.role != *role {
-                    self.plan.changes.push(Change::SetRole { user, role: *role });
+                if let Some(role) = new_role {
+                    self.plan.changes.push(Change::SetRole { user, role });
                 }
             }
         }
-        let is_listed = |user: &str| wanted.is_empty() || wanted.contains_key(user) || user == self.me;
-        let others: Vec<_> = present.iter().filter(|(user, known)| !known.revoked && !is_listed(user)).collect();
-        for (user, _) in others {
-            self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user: user.clone() });
-        }
-    }
-
-    fn grants(
-        &mut self,
-        present: &BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>,
-        wanted: &BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>,
-    ) {
-        let none = BTreeSet::new();
-        let rights_of = |of: &BTreeMap<String, BTreeMap<String, BTreeSet<_>>>, to: &str, filter: &str| {
-            of.get(to).and_then(|filters| filters.get(filter)).unwrap_or(&none).clone()
-        };
-        for (to, filters) in wanted {
-            for (filter, rights) in filters {
-                let missing: Vec<_> = rights.difference(&rights_of(present, to, filter)).copied().collect();
-                if !missing.is_empty() {
-                    let (to, filter) = (to.clone(), filter.clone());
-                    self.plan.changes.push(Change::Grant { to, filter, rights: missing });
-                }
-            }
-        }
-        if wanted.is_empty() {
-            return;
-        }
-        for (from, filters) in present {
-            for (filter, rights) in filters {
-                let rights: Vec<_> = rights.difference(&rights_of(wanted, from, filter)).copied().collect();
-                if !rights.is_empty() {
-                    let change = Change::Withdraw { from: from.clone(), filter: filter.clone(), rights };
-                    self.remove(Removal::Grants, format!("a grant to {from} on {filter}"), change);
-                }
+        for (user, known) in unlisted(present, wanted) {
+            if !known.revoked && user != self.me && self.has_table(wanted, Removal::Users, "users") {
+                self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user: user.clone() });
             }
         }
     }
 
-    fn rooms(&mut self, present: &BTreeMap<String, Room>, wanted: &BTreeMap<String, Room>) {
-        for (subject, room) in wanted {
-            match present.get(subject) {
+    fn grants(&mut self, present: &Option<Grants>, wanted: &Option<Grants>) {
+        for (to, filter, rights) in grants_beyond(wanted, present) {
+            self.plan.changes.push(Change::Grant { to, filter, rights });
+        }
+        for (from, filter, rights) in grants_beyond(present, wanted) {
+            if self.has_table(wanted, Removal::Grants, "grants") {
+                let what = format!("a grant to {from} on {filter}");
+                self.remove(Removal::Grants, what, Change::Withdraw { from, filter, rights });
+            }
+        }
+    }
+
+    fn rooms(&mut self, present: &Table<Room>, wanted: &Table<Room>) {
+        for (subject, room) in entries(wanted) {
+            match get(present, subject) {
                 Some(known) => {
+                    if let Err(why) = check::fits_kind(room, known.policy()) {
+                        self.plan.cannot.push(format!("room {subject}: {why}, or make another room instead"));
+                        self.members(subject, &known.members, &room.members);
+                        continue;
+                    }
                     self.policy(subject, known, room);
                     self.members(subject, &known.members, &room.members);
                     self.consumers(subject, &known.consumers, &room.consumers);
                 }
                 None => {
                     self.plan.changes.push(Change::CreateRoom { subject: subject.clone(), room: room.clone() });
-                    let creator = BTreeMap::from([(self.me.to_owned(), MemberRole::Admin)]);
+                    let creator = Some([(self.me.to_owned(), MemberRole::Admin)].into());
                     self.members(subject, &creator, &room.members);
-                    self.consumers(subject, &BTreeMap::new(), &room.consumers);
+                    self.consumers(subject, &None, &room.consumers);
                 }
             }
         }
-        for subject in present.keys().filter(|subject| !wanted.is_empty() && !wanted.contains_key(*subject)) {
-            let change = Change::RemoveRoom { subject: subject.clone() };
-            self.remove(Removal::Rooms, format!("room {subject}"), change);
+        for (subject, _) in unlisted(present, wanted) {
+            if self.has_table(wanted, Removal::Rooms, "rooms") {
+                self.remove(Removal::Rooms, format!("room {subject}"), Change::RemoveRoom { subject: subject.clone() });
+            }
         }
     }
 
     fn policy(&mut self, subject: &str, known: &Room, wanted: &Room) {
-        if (known.encrypted, known.stored) != (wanted.encrypted, wanted.stored) {
+        let before = known.policy();
+        let after = wanted.settings_over(before).policy;
+        if (before.encrypt, before.persist) != (after.encrypt, after.persist) {
             self.plan.cannot.push(format!(
                 "room {subject}: `encrypted` and `stored` cannot be changed after a room is created; make another \
                  room instead"
             ));
             return;
         }
+        let is_work = wanted.retain_work.unwrap_or(known.is_work());
         let keeps_keys = wanted.forward_secret.is_none_or(|wanted| wanted == known.forward_secret.unwrap_or(false));
-        if known.policy() == wanted.policy() && known.retain_work == wanted.retain_work && keeps_keys {
+        if before == after && known.is_work() == is_work && keeps_keys {
             return;
         }
+
         // 0 is no bound.
-        let shrinks = |known: u64, wanted: u64| wanted > 0 && (known == 0 || wanted < known);
-        let drops = (wanted.retain_work && !known.retain_work)
+        let shrinks = |known: Option<u64>, wanted: Option<u64>| match (known.unwrap_or(0), wanted.unwrap_or(0)) {
+            (_, 0) => false,
+            (known, wanted) => known == 0 || wanted < known,
+        };
+        let drops = (is_work && !known.is_work())
             || shrinks(known.retain_age, wanted.retain_age)
             || shrinks(known.retain_bytes, wanted.retain_bytes)
             || shrinks(known.retain_messages, wanted.retain_messages);
-        let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone() };
+        let history = if after.share_history { ", history shared" } else { "" };
+        let keys = match wanted.forward_secret {
+            Some(true) => ", forward-secret",
+            Some(false) => ", keyrings",
+            None => "",
+        };
+        let result = format!("{}{history}{keys}", retention_words(&after, is_work));
+        let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
         match drops {
             true => self.remove(
                 Removal::Messages,
@@ -202,10 +218,10 @@ impl Differ<'_> {
         }
     }
 
-    fn members(&mut self, subject: &str, known: &BTreeMap<String, MemberRole>, wanted: &BTreeMap<String, MemberRole>) {
-        for (user, role) in wanted {
+    fn members(&mut self, subject: &str, known: &Table<MemberRole>, wanted: &Table<MemberRole>) {
+        for (user, role) in entries(wanted) {
             let (subject, user, role) = (subject.to_owned(), user.clone(), *role);
-            match known.get(&user) {
+            match get(known, &user) {
                 None => self.plan.changes.push(Change::AddMember { subject, user, role }),
                 Some(known) if *known == role => {}
                 Some(_) if user == self.me => {
@@ -218,36 +234,63 @@ impl Differ<'_> {
                 Some(_) => self.plan.changes.push(Change::SetMember { subject, user, role }),
             }
         }
-        let is_listed = |user: &str| wanted.is_empty() || wanted.contains_key(user) || user == self.me;
-        let others: Vec<_> = known.keys().filter(|user| !is_listed(user)).collect();
-        for user in others {
-            let change = Change::RemoveMember { subject: subject.into(), user: user.clone() };
-            self.remove(Removal::Members, format!("member {user} of room {subject}"), change);
+        for (user, _) in unlisted(known, wanted) {
+            if user != self.me && self.has_table(wanted, Removal::Members, &format!("rooms.{subject:?}.members")) {
+                let change = Change::RemoveMember { subject: subject.into(), user: user.clone() };
+                self.remove(Removal::Members, format!("member {user} of room {subject}"), change);
+            }
         }
     }
 
-    fn consumers(&mut self, subject: &str, known: &BTreeMap<String, Consumer>, wanted: &BTreeMap<String, Consumer>) {
-        for (name, consumer) in wanted {
-            let present = known.get(name);
-            if present.is_none_or(|present| differs(present, consumer)) {
+    fn consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>) {
+        for (name, consumer) in entries(wanted) {
+            let present = get(known, name);
+            if let Some(present) = present.filter(|present| !consumer.key.is_empty() && consumer.key != present.key) {
+                self.plan.cannot.push(format!(
+                    "consumer {name} of room {subject}: found the key {:?} in the file and {:?} in the cluster, but \
+                     the key cannot be changed after a consumer is created; create another consumer",
+                    consumer.key, present.key
+                ));
+            } else if present.is_none_or(|present| differs(present, consumer)) {
                 let (subject, name, consumer) = (subject.into(), name.clone(), consumer.clone());
                 self.plan.changes.push(Change::PutConsumer { subject, name, consumer, is_new: present.is_none() });
             }
         }
-        for name in known.keys().filter(|name| !wanted.is_empty() && !wanted.contains_key(*name)) {
-            let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
-            self.remove(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
+        for (name, _) in unlisted(known, wanted) {
+            if self.has_table(wanted, Removal::Consumers, &format!("rooms.{subject:?}.consumers")) {
+                let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
+                self.remove(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
+            }
         }
     }
 }
 
+/// The objects of the cluster that the file does not list.
+fn unlisted<'a, T>(present: &'a Table<T>, wanted: &'a Table<T>) -> impl Iterator<Item = (&'a String, &'a T)> {
+    entries(present).filter(|(name, _)| get(wanted, name).is_none())
+}
+
+/// The rights that `these` grants have and `those` lack, each with its user or role and its filter.
+fn grants_beyond(these: &Option<Grants>, those: &Option<Grants>) -> Vec<(String, String, Vec<GrantedRight>)> {
+    let none = BTreeSet::new();
+    let mut beyond = Vec::new();
+    for (principal, filters) in entries(these) {
+        for (filter, rights) in filters {
+            let others = get(those, principal).and_then(|filters| filters.get(filter)).unwrap_or(&none);
+            let rights: Vec<_> = rights.difference(others).copied().collect();
+            if !rights.is_empty() {
+                beyond.push((principal.clone(), filter.clone(), rights));
+            }
+        }
+    }
+    beyond
+}
+
 /// True if a setting that is wanted is another one.
 fn differs(known: &Consumer, wanted: &Consumer) -> bool {
-    let is_ordered_otherwise = !wanted.key.is_empty() && wanted.key != known.key;
     let (known, wanted) = (known.settings(), wanted.settings());
     let differ = |known: u64, wanted: u64| wanted != 0 && wanted != known;
-    is_ordered_otherwise
-        || differ(known.ack_wait_ms, wanted.ack_wait_ms)
+    differ(known.ack_wait_ms, wanted.ack_wait_ms)
         || differ(known.deliveries_max.into(), wanted.deliveries_max.into())
         || differ(known.unacked_max.into(), wanted.unacked_max.into())
         || differ(known.retry_ms, wanted.retry_ms)
@@ -255,13 +298,24 @@ fn differs(known: &Consumer, wanted: &Consumer) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     const ALL: [Removal; 6] =
         [Removal::Users, Removal::Grants, Removal::Rooms, Removal::Members, Removal::Consumers, Removal::Messages];
 
+    /// The base point of Ed25519, which is a usable key.
+    fn key() -> String {
+        format!("58{}", "66".repeat(31))
+    }
+
+    fn table<T>(table: &mut Table<T>) -> &mut BTreeMap<String, T> {
+        table.get_or_insert_default()
+    }
+
     fn org() -> Org {
-        let key = "ab".repeat(32);
+        let key = key();
         let text = format!(
             r#"
             [users]
@@ -284,21 +338,34 @@ mod tests {
     fn equal_states_need_nothing_and_a_file_says_all_of_one() {
         assert_eq!(Plan::of(&org(), &org(), &ALL, &[], "alice"), Plan::default());
         assert_eq!(Org::parse(&toml::to_string(&org()).unwrap()).unwrap(), org());
-        assert_eq!(
-            Plan::of(&org(), &Org::default(), &ALL, &[], "alice"),
-            Plan::default(),
-            "an empty file says nothing"
-        );
+        let plan = Plan::of(&org(), &Org::default(), &ALL, &[], "alice");
+        assert_eq!(plan.changes, [], "an empty file says nothing");
+        assert_eq!(plan.missing_tables, ["users", "grants", "rooms"]);
+    }
+
+    #[test]
+    fn an_empty_table_lists_no_objects() {
+        let removed = |text: &str| {
+            let changes = Plan::of(&org(), &Org::parse(text).unwrap(), &ALL, &[], "alice").changes;
+            changes.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(removed("[users]"), ["- access of user bob"]);
+        assert_eq!(removed("[grants]"), ["- grant to @member: create >"]);
+        assert_eq!(removed("[rooms]"), ["- room ops.log, with all messages"]);
+        assert_eq!(removed("[rooms.'ops.log'.members]"), ["- member bob of room ops.log"]);
+        assert_eq!(removed("[rooms.'ops.log'.consumers]"), ["- consumer workers of room ops.log"]);
+        assert!(removed("[rooms.'ops.log']").is_empty());
     }
 
     #[test]
     fn a_blank_cluster_gets_everything_in_a_possible_order() {
-        let present = Org { users: [("alice".to_owned(), org().users["alice"].clone())].into(), ..Org::default() };
+        let mut present = Org { users: org().users, ..Org::default() };
+        table(&mut present.users).remove("bob");
         let changes = Plan::of(&present, &org(), &[], &[], "alice").changes;
         let [user, grant, room, member, consumer] = &changes[..] else { panic!("{changes:?}") };
         assert!(matches!(user, Change::AddUser { user, role: Role::Member, .. } if user == "bob"));
         assert!(matches!(grant, Change::Grant { rights, .. } if rights == &[GrantedRight::Create]));
-        assert!(matches!(room, Change::CreateRoom { room, .. } if room.retain_age == 7 * 86_400_000));
+        assert!(matches!(room, Change::CreateRoom { room, .. } if room.retain_age == Some(7 * 86_400_000)));
         assert!(matches!(member, Change::AddMember { user, role: MemberRole::Reader, .. } if user == "bob"));
         assert!(matches!(consumer, Change::PutConsumer { consumer, .. } if consumer.ack_wait == 300_000));
     }
@@ -306,15 +373,15 @@ mod tests {
     #[test]
     fn nothing_is_removed_unless_that_was_asked_for() {
         let mut wanted = org();
-        wanted.users.remove("bob");
-        wanted.grants = [("bob".to_owned(), [(">".to_owned(), [GrantedRight::Publish].into())].into())].into();
-        let room = wanted.rooms.get_mut("ops.log").unwrap();
-        room.members.remove("bob");
-        room.retain_age = 1_000;
-        room.consumers = [("others".to_owned(), Consumer::default())].into();
-        wanted.rooms.insert("ops.new".into(), Room::default());
+        table(&mut wanted.users).remove("bob");
+        wanted.grants = Some([("bob".to_owned(), [(">".to_owned(), [GrantedRight::Publish].into())].into())].into());
+        let room = table(&mut wanted.rooms).get_mut("ops.log").unwrap();
+        table(&mut room.members).remove("bob");
+        room.retain_age = Some(1_000);
+        room.consumers = Some([("others".to_owned(), Consumer::default())].into());
+        table(&mut wanted.rooms).insert("ops.new".into(), Room::default());
         let mut present = org();
-        present.rooms.insert("ops.old".into(), Room::default());
+        table(&mut present.rooms).insert("ops.old".into(), Room::default());
 
         let careful = Plan::of(&present, &wanted, &[], &[], "alice");
         let kinds: BTreeSet<_> = careful.kept.iter().map(|(kind, _)| *kind).collect();
@@ -333,17 +400,18 @@ mod tests {
     #[test]
     fn whoever_runs_it_keeps_their_access_and_what_is_for_good_is_said() {
         let mut wanted = org();
-        wanted.users.get_mut("alice").unwrap().role = Role::Member;
-        wanted.users.get_mut("bob").unwrap().key = [1; 32];
-        wanted.rooms.get_mut("ops.log").unwrap().encrypted = true;
-        wanted.rooms.get_mut("ops.log").unwrap().members.insert("alice".into(), MemberRole::Reader);
+        table(&mut wanted.users).get_mut("alice").unwrap().role = Some(Role::Member);
+        table(&mut wanted.users).get_mut("bob").unwrap().key = [1; 32];
+        table(&mut wanted.rooms).get_mut("ops.log").unwrap().encrypted = Some(true);
+        table(&mut table(&mut wanted.rooms).get_mut("ops.log").unwrap().members)
+            .insert("alice".into(), MemberRole::Reader);
         let plan = Plan::of(&org(), &wanted, &ALL, &[], "alice");
         assert_eq!((plan.changes, plan.cannot.len()), (Vec::new(), 4));
     }
 
     #[test]
     fn a_wrong_word_anywhere_is_refused_with_its_place() {
-        let key = "ab".repeat(32);
+        let key = key();
         for (text, place) in [
             ("[user]\nbob = 1".to_owned(), "user"),
             (format!("users.Bob = {{ key = \"{key}\" }}"), "users"),
@@ -353,6 +421,11 @@ mod tests {
             ("[rooms.\"ops..log\"]".into(), "rooms"),
             ("[rooms.ops]\nretain_age = \"7 days\"".into(), "7 days"),
             ("[rooms.ops]\nencrypted = false\nforward_secret = true".into(), "has no keys"),
+            ("[rooms.ops]\nencrypted = false\nshare_history = true".into(), "remove `share_history`"),
+            (format!("users.bob = {{ key = \"{}\" }}", "00".repeat(32)), "no usable Ed25519"),
+            ("[grants.bob]\n\"a.>\" = [\"backup\"]".into(), "`backup`"),
+            ("[grants.\"@admin\"]\n\">\" = [\"manage\"]".into(), "`manage`"),
+            ("[rooms.ops]\nretain_messages = -1".into(), "found -1"),
             ("[rooms.ops]\nstored = false\nretain_messages = 5".into(), "rooms.\"ops\""),
         ] {
             let error = Org::parse(&text).unwrap_err();

@@ -1,13 +1,12 @@
 //! The present state of a cluster, in the form of the file.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_client::Client;
+use unibus_proto::principal::Principal;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{self, UserStatus};
+use unibus_proto::v1::{self, UserRole, UserStatus};
 
-use super::file::{GrantedRight, Org, Room, User};
+use super::file::{GrantedRight, Grants, Org, Room, User, entries, get};
 use crate::commands::rooms::own_rooms::is_own;
 use crate::exit::{Failure, Result};
 use crate::session::During;
@@ -20,20 +19,32 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
     let users = client.list_users().await.during("list users")?;
     let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
     let found = client.list_grants(None).await.during("list grants")?;
-    let mut grants: BTreeMap<_, BTreeMap<_, BTreeSet<_>>> = BTreeMap::new();
-    for (principal, grant) in found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))) {
-        let rights = grants.entry(principal.clone()).or_default().entry(grant.filter.clone()).or_default();
-        rights.extend(grant.rights().filter_map(GrantedRight::of));
-    }
+    let grants = grants_of(&found);
     let rooms = client.list_rooms(None).await.during("list rooms")?;
-    let is_named = |room: &v1::Room| wanted.is_some_and(|wanted| wanted.rooms.contains_key(&room.subject));
+    let is_named = |room: &v1::Room| wanted.is_some_and(|wanted| get(&wanted.rooms, &room.subject).is_some());
     let rooms = rooms.into_iter().filter(|room| !is_own(&room.subject) || is_named(room));
     let read = rooms.map(|room| {
         let is_read = wanted.is_none() || is_named(&room);
         async move { Ok::<_, Failure>((room.subject.clone(), room_of(client, &room, is_read).await?)) }
     });
     let rooms = stream::iter(read).buffered(READERS).try_collect().await?;
-    Ok(Org { users, grants, rooms })
+    Ok(Org { users: Some(users), grants: Some(grants), rooms: Some(rooms) })
+}
+
+/// Adds the default grants of the admin role, which the list of all grants omits until somebody changes them.
+pub async fn with_admin_grants(client: &Client, mut present: Org) -> Result<Org> {
+    let found = client.list_grants(Some(&Principal::Role(UserRole::Admin))).await.during("list grants")?;
+    present.grants.get_or_insert_default().extend(grants_of(&found));
+    Ok(present)
+}
+
+fn grants_of(found: &[v1::PrincipalGrants]) -> Grants {
+    let mut grants = Grants::new();
+    for (principal, grant) in found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))) {
+        let rights = grants.entry(principal.clone()).or_default().entry(grant.filter.clone()).or_default();
+        rights.extend(grant.rights().filter_map(GrantedRight::of));
+    }
+    grants
 }
 
 fn user_of(user: &v1::User) -> Result<User> {
@@ -41,36 +52,34 @@ fn user_of(user: &v1::User) -> Result<User> {
     let key = key.map_err(|_| {
         Failure::local(format!("user {}: found a key of {} bytes, expected 32", user.handle, user.user_key.len()))
     })?;
-    Ok(User { key, role: user.role().into(), revoked: user.status() == UserStatus::Revoked })
+    Ok(User { key, role: Some(user.role().into()), revoked: user.status() == UserStatus::Revoked })
 }
 
 async fn room_of(client: &Client, room: &v1::Room, is_read: bool) -> Result<Room> {
-    let policy = room.policy.unwrap_or_default();
-    let forward_secret = (policy.encrypt && !room.keyrings).then_some(true);
-    let found = Room { forward_secret, ..Room::of(policy, room.until_acked) };
+    let found = Room::of(room);
     if !is_read {
-        return Ok(found);
+        // The dry run needs the user's own role, to tell whether the user may remove the room.
+        let own = (client.identity().handle.to_string(), room.own_role().into());
+        return Ok(Room { members: Some([own].into()), ..found });
     }
     let subject: Subject = room.subject.parse().map_err(|error| Failure::local(format!("{error}")))?;
     let members = client.members(&subject).await.during(format!("members of room {subject}"))?;
     let members = members.iter().map(|member| (member.user.clone(), member.role().into())).collect();
-    let consumers = match found.stored {
+    let consumers = match found.policy().persist {
         true => client.consumers(&subject).await.during(format!("consumers of {subject}"))?,
         false => Vec::new(),
     };
     let consumers = consumers.iter().map(|of| (of.name.clone(), of.into())).collect();
-    Ok(Room { members, consumers, ..found })
+    Ok(Room { members: Some(members), consumers: Some(consumers), ..found })
 }
 
 /// Refuses members and grantees that are neither in the file nor in the cluster.
 pub fn check_users(present: &Org, wanted: &Org) -> std::result::Result<(), String> {
     let is_known =
-        |user: &str| user.starts_with('@') || wanted.users.contains_key(user) || present.users.contains_key(user);
-    let grantees = wanted.grants.keys().map(|user| (user, "[grants]".to_owned()));
-    let members = wanted
-        .rooms
-        .iter()
-        .flat_map(|(subject, room)| room.members.keys().map(move |user| (user, format!("room {subject}"))));
+        |user: &str| user.starts_with('@') || get(&wanted.users, user).or(get(&present.users, user)).is_some();
+    let grantees = entries(&wanted.grants).map(|(user, _)| (user, "[grants]".to_owned()));
+    let members = entries(&wanted.rooms)
+        .flat_map(|(subject, room)| entries(&room.members).map(move |(user, _)| (user, format!("room {subject}"))));
     match grantees.chain(members).find(|(user, _)| !is_known(user)) {
         Some((user, place)) => {
             Err(format!("{place}: found user {user}, who is neither in the file nor in the cluster"))

@@ -1,0 +1,138 @@
+//! The dry run: it makes each change in a copy of the cluster's state, and refuses those that the nodes would refuse.
+
+use unibus_machine::{AccessTarget, Standing, decide};
+use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::AccessRow;
+use unibus_proto::v1::{Grant, Right};
+
+use super::check::at_most;
+use super::file::{MemberRole, Org, Role, Room, User, get};
+use super::plan::Change;
+
+/// The state of the cluster after the changes so far, as far as refusals depend on it.
+pub struct Rehearsal<'a> {
+    state: Org,
+    me: &'a str,
+}
+
+impl<'a> Rehearsal<'a> {
+    /// Begins with the `present` state, as the user `me` sees it.
+    pub fn new(present: Org, me: &'a str) -> Self {
+        Self { state: present, me }
+    }
+
+    /// Makes a change in the copy, or returns the reason why the cluster would refuse it.
+    pub fn make(&mut self, change: &Change) -> Result<(), String> {
+        match change {
+            Change::AddUser { user, key, role } => {
+                let added = User { key: *key, role: Some(*role), revoked: false };
+                self.state.users.get_or_insert_default().insert(user.clone(), added);
+            }
+            Change::SetRole { user, role } => {
+                if self.user(user)?.revoked && *role == Role::Admin {
+                    return Err(format!("user {user} is revoked; reinstate the user first"));
+                }
+            }
+            Change::Reinstate { user } => self.user(user)?.revoked = false,
+            Change::Revoke { user } => self.user(user)?.revoked = true,
+            Change::Grant { to, filter, rights } => {
+                if !to.starts_with('@') {
+                    self.user(to)?;
+                }
+                let filters = self.state.grants.get_or_insert_default().entry(to.clone()).or_default();
+                let count = filters.len() + usize::from(!filters.contains_key(filter));
+                at_most("grants", count, GRANTS_PER_PRINCIPAL_MAX)?;
+                filters.entry(filter.clone()).or_default().extend(rights);
+            }
+            Change::CreateRoom { subject, room } => {
+                room.settings().check(None).map_err(|error| error.message)?;
+                let members = Some([(self.me.to_owned(), MemberRole::Admin)].into());
+                let created = Room { members, consumers: None, ..room.clone() };
+                self.require(Right::Create, subject, &created)?;
+                self.state.rooms.get_or_insert_default().insert(subject.clone(), created);
+            }
+            Change::UpdateRoom { subject, room, .. } => {
+                let known = self.room(Right::Manage, subject)?;
+                room.settings_over(known.policy()).check(Some(&known.described())).map_err(|error| error.message)?;
+            }
+            Change::RemoveRoom { subject } => drop(self.room(Right::Manage, subject)?),
+            Change::AddMember { subject, user, role } | Change::SetMember { subject, user, role } => {
+                self.user(user)?;
+                self.change_member(subject, user, Some(*role))?;
+            }
+            Change::RemoveMember { subject, user } => self.change_member(subject, user, None)?,
+            Change::PutConsumer { subject, name, consumer, .. } => {
+                let consumers = self.room(Right::Subscribe, subject)?.consumers.get_or_insert_default();
+                let count = consumers.len() + usize::from(!consumers.contains_key(name));
+                at_most("consumers", count, CONSUMERS_PER_USER_MAX)?;
+                consumers.insert(name.clone(), consumer.clone());
+            }
+            // Grants are withdrawn after all changes that need them.
+            Change::Withdraw { .. } | Change::RemoveConsumer { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn user(&mut self, handle: &str) -> Result<&mut User, String> {
+        let user = self.state.users.get_or_insert_default().get_mut(handle);
+        user.ok_or_else(|| format!("user {handle} is not in the cluster, and a revoked user is not added"))
+    }
+
+    /// Returns a room in which the user has this right.
+    fn room(&mut self, right: Right, subject: &str) -> Result<&mut Room, String> {
+        let room = get(&self.state.rooms, subject).ok_or_else(|| format!("room {subject} cannot be created"))?;
+        self.require(right, subject, room)?;
+        Ok(self.state.rooms.get_or_insert_default().entry(subject.into()).or_default())
+    }
+
+    /// Gives a member a role, or removes the member.
+    fn change_member(&mut self, subject: &str, user: &str, role: Option<MemberRole>) -> Result<(), String> {
+        let members = self.room(Right::Manage, subject)?.members.get_or_insert_default();
+        let has_other_admin = || members.iter().any(|(other, role)| other != user && *role == MemberRole::Admin);
+        if members.get(user) == Some(&MemberRole::Admin) && role != Some(MemberRole::Admin) && !has_other_admin() {
+            return Err(format!("{user} is the last admin of the room; make another member admin first"));
+        }
+        let Some(role) = role else {
+            members.remove(user);
+            return Ok(());
+        };
+        at_most("members", members.len() + usize::from(!members.contains_key(user)), ROOM_MEMBERS_MAX as usize)?;
+        members.insert(user.into(), role);
+        Ok(())
+    }
+
+    /// Checks a right of the user with the rule that the nodes use.
+    fn require(&self, right: Right, subject: &str, room: &Room) -> Result<(), String> {
+        let target = AccessTarget {
+            subject: subject.parse().map_err(|error| format!("{error}"))?,
+            encrypted: room.policy().encrypt,
+            member: get(&room.members, self.me).map(|role| (*role).into()),
+        };
+        let role = get(&self.state.users, self.me).and_then(|user| user.role).unwrap_or_default();
+        let standing = Standing {
+            user: self.me.into(),
+            own: AccessRow { grants: self.grants_to(self.me), ..AccessRow::default() },
+            of_role: self.grants_to(&Principal::Role(role.into()).to_string()),
+        };
+        if decide(right, &target, &standing).allows() {
+            return Ok(());
+        }
+
+        let me = self.me;
+        Err(match right {
+            Right::Create => format!("{me} may not create {subject}; grant {me} the right `create` on it"),
+            Right::Manage => format!("{me} is not an admin of room {subject}; ask one of its admins to do this"),
+            _ => format!("{me} may not read room {subject}; ask one of its admins to add {me}"),
+        })
+    }
+
+    fn grants_to(&self, principal: &str) -> Vec<Grant> {
+        let filters = get(&self.state.grants, principal).into_iter().flatten();
+        let grants = filters.map(|(filter, rights)| Grant {
+            filter: filter.clone(),
+            rights: rights.iter().map(|right| Right::from(*right).into()).collect(),
+        });
+        grants.collect()
+    }
+}
