@@ -165,7 +165,7 @@ fn a_command_need_not_read_its_input_and_its_end_is_reported() {
     let said = consume("./missing");
     assert!(said.code == Some(2) && said.err.contains("cannot run \"./missing\": No such file"), "{said:?}");
 
-    let said = node.shell("u consume jobs.end w -- sh -c 'kill $PPID'");
+    let said = node.shell("timeout 60 unibusctl consume jobs.end w -- sh -c 'kill $PPID'");
     assert_eq!(said.code, Some(130), "a command can stop its worker: {said:?}");
 }
 

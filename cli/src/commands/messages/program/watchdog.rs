@@ -8,6 +8,7 @@ use std::os::unix::process::{CommandExt, parent_id};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use futures::FutureExt;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, test_kill_process_group, wait,
@@ -58,6 +59,11 @@ async fn watch() -> io::Result<()> {
 
     loop {
         if let Some(status) = family.reap() {
+            // The program may have signalled just before its end. Yielding lets the runtime notice that.
+            tokio::task::yield_now().await;
+            if stop_signals.next().now_or_never().is_some() {
+                ask_to_stop(parent);
+            }
             channel.send(&Report::Ended { status }).await?;
         }
         if family.has_ended {
