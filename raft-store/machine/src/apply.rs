@@ -6,14 +6,30 @@ use unibus_proto::log::Proposal;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::Reject;
 
+use crate::batch;
+use crate::consumer;
+use crate::e2e::backup;
+use crate::e2e::keyring;
+use crate::e2e::keys;
+use crate::e2e::mailbox;
 use crate::event::{Applied, Entry};
+use crate::expiry;
 use crate::fields::invalid;
+use crate::invariants;
+use crate::meta::cluster;
+use crate::meta::device;
+use crate::meta::directory;
+use crate::meta::grant;
+use crate::meta::node;
+use crate::meta::recovery;
+use crate::meta::user;
+use crate::publish;
+use crate::room;
+use crate::room::closing;
+use crate::room::epoch;
+use crate::room::timeline;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step};
-use crate::{
-    backup, batch, check, closing, cluster, consumer, device, directory, epoch, expiry, grant, keyring, keys, mailbox,
-    node, publish, recovery, room, timeline, user,
-};
 
 /// The replicated rules of one group over its rows.
 #[derive(Clone, Debug)]
@@ -45,7 +61,7 @@ impl<R: Rows> Machine<R> {
 
     /// Checks the invariants of the rows; the error names the first that does not hold. Reads all rows.
     pub fn check(&self) -> Result<(), String> {
-        check::check(self)
+        invariants::check(self)
     }
 
     /// The log time from which on a `Tick` has something to do; `None` when nothing can expire.

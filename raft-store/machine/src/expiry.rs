@@ -4,10 +4,13 @@
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
 
+use crate::e2e::keyring;
 use crate::key::{Key, ordinal, range_of_kind};
+use crate::publish::producer;
+use crate::request;
+use crate::room::retention;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
-use crate::{keyring, producer, request, retention};
 
 /// Rows that one tick processes, so that it cannot hold up the group; the next deadline stays due until all
 /// are done.

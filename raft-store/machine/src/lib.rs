@@ -38,60 +38,47 @@
 //! assert_eq!(meta.check(), Ok(()));
 //! ```
 //!
-//! Files: [`key`] is the table of all rows; `apply.rs` says which file handles which command; each
-//! subject has a file (`cluster.rs`, `node.rs`, `user.rs`, `grant.rs` and `access.rs`, `device.rs`,
-//! `keyring/`, `keys.rs`, `mailbox.rs` and `backup.rs`, `directory.rs`, `roster.rs` and `room.rs`, `publish.rs` with
-//! `producer.rs`, `answers.rs` and `timeline.rs`, `consumer.rs`, `retention.rs`, `closing.rs`, `expiry.rs`); `check.rs` and
-//! `check_retention.rs` hold the invariants. Admission runs the public checks ([`verify_create`],
-//! [`verify_roster`], [`verify_bundle`], [`verify_device_list`]) before it proposes.
+//! [`key`] is the table of all rows, and `apply.rs` says which file handles which command. The rules are grouped by
+//! concept:
+//!
+//! | Folder | Rules |
+//! |---|---|
+//! | `meta/` | nodes, users, devices, grants, the room directory and the audit log |
+//! | `room/` | a room in its shard: members, access, timeline, retention and removal |
+//! | `publish/` | storing messages exactly once |
+//! | `consumer/` | work queues |
+//! | `e2e/` | the keys that nodes keep for encrypted rooms |
+//! | `invariants/` | the checks of all rows, for tests and the simulator |
+//!
+//! Admission runs the public checks ([`verify_create`], [`verify_roster`], [`verify_bundle`], [`verify_device_list`])
+//! before it proposes.
 
-mod access;
-mod answers;
 mod apply;
-mod audit;
-mod backup;
 mod batch;
-mod check;
-mod check_keys;
-mod check_retention;
-mod closing;
-mod cluster;
 mod consumer;
-mod device;
-mod directory;
-mod epoch;
+mod e2e;
 mod event;
 mod expiry;
 mod fields;
-mod grant;
-pub mod key;
-mod keyring;
-mod keys;
-mod mailbox;
+mod invariants;
+mod meta;
 pub mod mutants;
-mod node;
-mod producer;
 mod publish;
-mod recovery;
 mod request;
-mod retention;
 mod room;
-mod roster;
 mod rows;
 mod signatures;
 mod step;
-mod timeline;
-mod user;
 mod views;
 
-pub use access::{AccessTarget, RoomAccess, Rule, Standing, decide};
 pub use apply::Machine;
-pub use cluster::{FEATURE_LEVEL, KEYRINGS_LEVEL};
-pub use device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
+pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
-pub use keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
+pub use meta::cluster::{FEATURE_LEVEL, KEYRINGS_LEVEL};
+pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
+pub use meta::user::{LOCAL_ACTOR, verify_key_change};
 pub use publish::{bad_size, sealed_with};
+pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide};
 pub use room::is_ephemeral;
-pub use roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
-pub use rows::{MemoryRows, Rows};
-pub use user::{LOCAL_ACTOR, verify_key_change};
+pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
+pub use rows::{MemoryRows, Rows, key};

@@ -10,9 +10,9 @@ use unibus_proto::row::RequestRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::Reject;
 
-use crate::audit::{self, AuditedCommand};
 use crate::fields::{invalid, reject, require};
 use crate::key::Key;
+use crate::meta::audit::{self, AuditedCommand};
 use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};

@@ -5,9 +5,9 @@ use unibus_proto::log;
 use unibus_proto::row::GroupRow;
 
 use crate::apply::Machine;
-use crate::cluster::KEYRINGS_LEVEL;
 use crate::event::{Applied, Event};
 use crate::key::Key;
+use crate::meta::cluster::KEYRINGS_LEVEL;
 use crate::rows::{self, Rows};
 
 /// The answer to a command that was not refused.

@@ -12,15 +12,15 @@ use unibus_proto::row::{
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, NodeState};
 
-use crate::access::{self, RoomAccess, Standing};
 use crate::apply::Machine;
-use crate::closing;
 use crate::consumer;
 use crate::key::{self, Key, ordinal};
-use crate::node;
-use crate::retention;
+use crate::meta::node;
+use crate::room::access::{self, RoomAccess, Standing};
+use crate::room::closing;
+use crate::room::retention;
+use crate::room::timeline;
 use crate::rows::{self, Rows};
-use crate::timeline;
 
 /// Limits of one page of letters: their number and their bytes.
 const MAIL_PAGE: usize = 256;

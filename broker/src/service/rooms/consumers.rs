@@ -1,4 +1,4 @@
-//! Consumers. The log decides which consumer gets which message (`machine/src/consumer.rs`). Any node can propose,
+//! Consumers. The log decides which consumer gets which message (`machine/src/consumer/mod.rs`). Any node can propose,
 //! wait for messages and read their bodies, and keeps no state of its own.
 
 use std::cmp::Reverse;

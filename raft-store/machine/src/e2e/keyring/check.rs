@@ -1,0 +1,55 @@
+//! The invariants of keyrings.
+
+use std::collections::BTreeSet;
+
+use unibus_proto::row::{KeyringRow, TicketRow, WrapRow, WriterRow};
+
+use crate::invariants::{Result, count, each_row, ensure};
+use crate::key::{Key, ordinal};
+use crate::rows::{self, Rows};
+
+pub(crate) fn check<R: Rows>(rows: &R) -> Result {
+    keyrings_are_watched(rows)?;
+    tickets_are_watched(rows)?;
+    each_row::<_, WrapRow>(rows, &[ordinal::WRAP], |key, _| {
+        let Key::Wrap(room, keyring, ..) = key else { return Ok(()) };
+        ensure(rows::exists(rows, &Key::Keyring(room, keyring)), || "its keyring is gone".into())
+    })?;
+    each_row::<_, WriterRow>(rows, &[ordinal::WRITER], |key, writer| {
+        let Key::Writer(room, _) = key else { return Ok(()) };
+        writer.newest.iter().try_for_each(|newest| {
+            let id = newest.keyring_id[..].try_into().map_err(|_| "a malformed keyring id")?;
+            let row: Option<KeyringRow> = rows::get(rows, &Key::Keyring(room, id));
+            ensure(row.is_some_and(|row| row.is_complete), || "a newest keyring is gone, or lacks wraps".into())
+        })
+    })
+}
+
+/// Each keyring stands under its id, and has exactly one deadline.
+fn keyrings_are_watched<R: Rows>(rows: &R) -> Result {
+    let mut watched = BTreeSet::new();
+    each_row::<_, ()>(rows, &[ordinal::KEYRING_DUE], |key, ()| {
+        let Key::KeyringDue(_, room, id) = key else { return Ok(()) };
+        let row: KeyringRow = rows::get(rows, &Key::Keyring(room, id)).ok_or("its keyring is gone")?;
+        ensure(row.keyring.is_some_and(|signed| signed.payload_hash() == id), || "its keyring has another id".into())?;
+        ensure(watched.insert((room, id)), || "a second deadline".into())
+    })?;
+    ensure(watched.len() as u64 == count(rows, &[ordinal::KEYRING]), || "keyrings without a deadline".into())
+}
+
+/// Each ticket has a deadline, and a keyring that stays at least as long.
+fn tickets_are_watched<R: Rows>(rows: &R) -> Result {
+    let mut watched = BTreeSet::new();
+    each_row::<_, ()>(rows, &[ordinal::TICKET_DUE], |key, ()| {
+        if let Key::TicketDue(_, room, keyring, session) = key {
+            watched.insert((room, keyring, session));
+        }
+        Ok(())
+    })?;
+    each_row::<_, TicketRow>(rows, &[ordinal::TICKET], |key, ticket| {
+        let Key::Ticket(room, id, session) = key else { return Ok(()) };
+        ensure(watched.contains(&(room, id, session)), || "no deadline".into())?;
+        let keyring: KeyringRow = rows::get(rows, &Key::Keyring(room, id)).ok_or("its keyring is gone")?;
+        ensure(ticket.end_sequence <= keyring.end_sequence, || "it has a later message than its keyring".into())
+    })
+}

@@ -1,0 +1,221 @@
+//! Keyrings: the secrets under which devices seal their session keys. A shard keeps each keyring of a room, wrapped for
+//! every reader, for as long as a retained message needs it. The protocol is in `docs/internals/keyrings.md`.
+//!
+//! This file stores keyrings and wraps. `uses.rs` makes sure that a stored message has its keys, `collect.rs` deletes
+//! keys that nothing needs, `views.rs` reads them, and `check.rs` has the invariants.
+
+mod check;
+mod collect;
+mod uses;
+mod views;
+
+use bytes::Bytes;
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
+use unibus_proto::limits::{KEYRING_BYTES_MAX, KEYRINGS_PER_DAY_MAX, WRAP_BYTES_MAX, WRAPS_PER_REQUEST_MAX};
+use unibus_proto::log::WrapsAdd;
+use unibus_proto::row::{GroupRow, KeyringRow, MemberRow, NewestKeyring, RoomRow, WrapRow, WriterRow};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Signed, Wrap};
+
+pub(crate) use check::check;
+pub(crate) use collect::{review, review_ticket};
+pub(crate) use uses::KeyUses;
+
+use crate::e2e::keys;
+use crate::fields::{at_most, hash, invalid, parse, reject, require, room_not_found};
+use crate::key::Key;
+use crate::meta::device::{VerifiedDevice, verify_bundle};
+use crate::mutants;
+use crate::room::access::{self, RoomAccess};
+use crate::room::closing;
+use crate::rows::{self, Rows};
+use crate::signatures;
+use crate::step::{CommandReply, Step, done};
+
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
+
+/// A keyring that its writer's device has signed.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct VerifiedKeyring {
+    /// SHA-256 of its payload.
+    pub id: [u8; 32],
+    /// Its room.
+    pub room: RoomId,
+    /// The writing user. Whether the proof has this user's real key is left to the caller.
+    pub user: Handle,
+    /// The writing device.
+    pub device: VerifiedDevice,
+    /// Its terms.
+    pub terms: KeyringTerms,
+    /// The value by which a reader recognises its secret.
+    pub check: [u8; 32],
+}
+
+/// Checks that a keyring is signed by the device that it names, and that the proof's user key vouches for that device.
+pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -> Result<VerifiedKeyring, Reject> {
+    at_most(signed.encoded_len(), KEYRING_BYTES_MAX, "bytes of a keyring")?;
+    let keyring: Keyring = signed.decode_unverified().map_err(invalid)?;
+    let terms = keyring.terms.ok_or_else(|| invalid("keyring: it has no terms"))?;
+    let user: Handle = parse(&terms.user)?;
+    let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("actor proof: no device bundle"))?;
+    let device = verify_bundle(cluster, bundle, &user, &actor.user_key)?;
+    require(terms.device_id == device.id.0[..], || {
+        invalid(format!("keyring: it names another device than {}, whose bundle came with it", device.id))
+    })?;
+    signatures::verify::<Keyring>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
+    Ok(VerifiedKeyring {
+        id: signed.payload_hash(),
+        room: RoomId::from_bytes(&terms.room_id).map_err(invalid)?,
+        check: hash(&keyring.check, "check of a keyring")?,
+        user,
+        device,
+        terms,
+    })
+}
+
+/// True if the writers of a room use keyrings.
+pub fn uses_keyrings(room: &RoomRow) -> bool {
+    room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
+}
+
+/// The terms of a stored keyring.
+fn terms_of(row: &KeyringRow) -> KeyringTerms {
+    let keyring = row.keyring.as_ref().and_then(|signed| signed.decode_unverified::<Keyring>().ok());
+    keyring.and_then(|keyring| keyring.terms).unwrap_or_default()
+}
+
+/// True if a keyring with these terms is made for the room's current readers.
+fn is_current(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
+    let has_roster = terms.roster_hash == room.roster_hash || mutants::is(mutants::OLD_KEYRING_ACCEPTED);
+    uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
+}
+
+pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
+    let signed = put.keyring.unwrap_or_default();
+    let actor = put.actor.unwrap_or_default();
+    let keyring = verify_keyring(step.cluster, &signed, &actor)?;
+    check_writer(step, &keyring, &actor)?;
+    let wraps = parse_wraps(put.wraps)?;
+    require(wraps.iter().all(|wrap| wrap.keyring == keyring.id), || invalid("wraps: one is of another keyring"))?;
+
+    let place = Key::Keyring(keyring.room, keyring.id);
+    let writer_place = Key::Writer(keyring.room, keyring.user.as_str());
+    let mut writer: WriterRow = rows::get(step.rows, &writer_place).unwrap_or_default();
+    let mut row = match rows::get(step.rows, &place) {
+        Some(row) => row,
+        None => {
+            count_new(&mut writer, step.now(), &keyring)?;
+            collect::watch(step, keyring.room, keyring.id);
+            KeyringRow { keyring: Some(signed), actor: Some(actor), ..KeyringRow::default() }
+        }
+    };
+
+    row.is_idle = false;
+    if !put.has_more {
+        row.is_complete = true;
+        let device_id = keyring.device.id.to_bytes();
+        writer.newest.retain(|newest| newest.device_id != device_id);
+        writer.newest.push(NewestKeyring { device_id, keyring_id: Bytes::copy_from_slice(&keyring.id) });
+    }
+    rows::put(step.rows, &place, &row);
+    rows::put(step.rows, &writer_place, &writer);
+    store_wraps(step.rows, keyring.room, keyring.device.id, wraps);
+    Ok(done())
+}
+
+/// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
+fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
+    let VerifiedKeyring { user, terms, .. } = keyring;
+    let (room, access) = open_room(step.rows, keyring.room, user)?;
+    let subject = &room.subject;
+    require(access.publish, || {
+        let message = format!("{user} is a reader of room {subject} and may not publish; ask an admin of the room");
+        reject(ErrorCode::Forbidden, message)
+    })?;
+    require(access.member.is_some_and(|member| member.key_fingerprint == sha256(&actor.user_key)[..]), || {
+        let message = format!(
+            "store a keyring: room {subject} has recorded another user key for {user}; ask an admin of the room to \
+             remove {user} and add {user} again"
+        );
+        reject(ErrorCode::Forbidden, message)
+    })?;
+    require(is_current(terms, &step.group, &room), || {
+        let message = format!(
+            "store a keyring: the members, devices or settings of room {subject} have changed since the keyring was \
+             made; read the audience again, and make a new keyring"
+        );
+        reject(ErrorCode::EpochStale, message)
+    })
+}
+
+/// A room that was not removed, with the rights of a user who may read it.
+fn open_room<R: Rows>(rows: &R, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
+    let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    let access = access::in_room(rows, id, &room, user.as_str());
+    require(access.subscribe, || room_not_found(id))?;
+    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+    Ok((room, access))
+}
+
+/// Counts a new keyring against its user's quota.
+fn count_new(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> Result<(), Reject> {
+    let today = now_ms / DAY_MS;
+    if writer.day != today {
+        writer.day = today;
+        writer.keyrings = 0;
+    }
+    writer.keyrings += 1;
+    require(writer.keyrings <= KEYRINGS_PER_DAY_MAX, || {
+        let message = format!(
+            "store a keyring: {} has reached the limit of {KEYRINGS_PER_DAY_MAX} new keyrings a day in room {}; publish \
+             as another user, or wait until midnight UTC",
+            keyring.user, keyring.room
+        );
+        reject(ErrorCode::QuotaExceeded, message)
+    })
+}
+
+pub(crate) fn add_wraps<R: Rows>(step: &mut Step<'_, R>, add: WrapsAdd) -> Result<CommandReply, Reject> {
+    let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
+    let (user, giver) = keys::named(add.giver.as_ref())?;
+    open_room(step.rows, room, &user)?;
+    let mut wraps = parse_wraps(add.wraps)?;
+    wraps.retain(|wrap| rows::exists(step.rows, &Key::Keyring(room, wrap.keyring)));
+    store_wraps(step.rows, room, giver, wraps);
+    Ok(done())
+}
+
+/// A well-formed wrap.
+struct ParsedWrap {
+    keyring: [u8; 32],
+    user: Handle,
+    reader: DeviceId,
+    ciphertext: Bytes,
+}
+
+fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
+    at_most(wraps.len(), WRAPS_PER_REQUEST_MAX, "wraps of a request")?;
+    let parse_wrap = |wrap: Wrap| {
+        at_most(wrap.ciphertext.len(), WRAP_BYTES_MAX, "bytes of a wrap")?;
+        let (user, reader) = keys::named(wrap.to.as_ref())?;
+        Ok(ParsedWrap {
+            keyring: hash(&wrap.keyring_id, "keyring of a wrap")?,
+            user,
+            reader,
+            ciphertext: wrap.ciphertext,
+        })
+    };
+    wraps.into_iter().map(parse_wrap).collect()
+}
+
+/// Stores the wraps for members. Each giver has a row of its own, so that nobody can replace a good wrap by garbage.
+fn store_wraps<R: Rows>(rows: &mut R, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
+    for ParsedWrap { keyring, user, reader, ciphertext } in wraps {
+        if rows::get::<MemberRow>(rows, &Key::Member(room, user.as_str())).is_some() {
+            rows::put(rows, &Key::Wrap(room, keyring, reader, giver), &WrapRow { ciphertext });
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Queries about keyrings.
+
+use bytes::Bytes;
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::row::{KeyPoolRow, KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
+use unibus_proto::v1::StoredKeyring;
+
+use crate::apply::Machine;
+use crate::e2e::keys;
+use crate::key::{self, Key, ordinal};
+use crate::meta::cluster::KEYRINGS_LEVEL;
+use crate::rows::{self, Rows};
+
+impl<R: Rows> Machine<R> {
+    /// True if the rules of keyrings hold (shard).
+    pub fn knows_keyrings(&self) -> bool {
+        self.group_row().feature_level >= KEYRINGS_LEVEL
+    }
+
+    /// A keyring with its wraps for some readers (shard).
+    pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
+        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        let wraps_for = |reader: &DeviceId| {
+            let (from, to) = key::range_of_wraps(room, id, *reader);
+            self.rows.scan(&from, &to, usize::MAX)
+        };
+        let wraps = readers.iter().flat_map(wraps_for).map(|(key, row)| rows::decode::<WrapRow>(&key, row).ciphertext);
+        Some(StoredKeyring { keyring: row.keyring, actor: row.actor, wraps: wraps.collect() })
+    }
+
+    /// The ids of a room's keyrings, ascending after the given one (shard).
+    pub fn keyring_ids(&self, room: RoomId, after: Option<[u8; 32]>, limit: usize) -> Vec<[u8; 32]> {
+        let (first, to) = key::range_of_room(ordinal::KEYRING, room);
+        let from = after.map_or(first, |id| key::after(&Key::Keyring(room, id)));
+        let id_of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
+            Key::Keyring(_, id) => Some(id),
+            _ => None,
+        };
+        self.rows.scan(&from, &to, limit).iter().filter_map(id_of).collect()
+    }
+
+    /// The ticket of a session (shard).
+    pub fn ticket(&self, room: RoomId, keyring: &[u8; 32], session: &[u8; 32]) -> Option<Bytes> {
+        Some(rows::get::<TicketRow>(&self.rows, &Key::Ticket(room, *keyring, *session))?.ticket)
+    }
+
+    /// The id of the keyring that a device stored last in a room (shard).
+    pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
+        let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
+        Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
+    }
+
+    /// The devices of a user that may run a client that cannot read keyrings (shard of the user).
+    pub fn letter_devices(&self, user: &Handle, now_ms: u64) -> Vec<DeviceId> {
+        let (from, to) = key::range_of(&[&[ordinal::KEY_POOL], user.as_str().as_bytes(), &[0]].concat());
+        let in_need = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
+            Key::KeyPool(_, device) => {
+                keys::needs_letters(&rows::decode::<KeyPoolRow>(&key, row), now_ms).then_some(device)
+            }
+            _ => None,
+        };
+        self.rows.scan(&from, &to, usize::MAX).into_iter().filter_map(in_need).collect()
+    }
+
+    /// True if the user's pending [revocation](Self::revocation) concerns only rooms with keyrings (shard of the user).
+    pub fn concerns_only_keyrings(&self, user: &Handle) -> bool {
+        rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str())).is_some_and(|row| row.only_keyrings)
+    }
+}

@@ -1,0 +1,80 @@
+//! Letters between devices. Each device has an ordered mailbox. A letter stays until its device has taken it
+//! out; a full mailbox refuses new letters and drops nothing.
+
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::DeviceId;
+use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, MAIL_BYTES_MAX, MAILBOX_BYTES_MAX, MAILBOX_LETTERS_MAX};
+use unibus_proto::log::{MailSend, MailTaken};
+use unibus_proto::row::MailboxRow;
+use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse, Undelivered};
+
+use crate::e2e::keys::{live, named};
+use crate::fields::at_most;
+use crate::key::{self, Key, ordinal};
+use crate::request::remember;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+pub(crate) fn send<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
+    at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
+    send.mail.iter().try_for_each(|mail| at_most(mail.ciphertext.len(), MAIL_BYTES_MAX, "bytes of a letter"))?;
+    // The sender's device list is in another shard; it was checked when they signed in.
+    named(send.from.as_ref())?;
+    remember(step, &send.request_id, "MailSend", &send.encode_to_vec(), |step| {
+        let undelivered = send.mail.iter().filter_map(|mail| {
+            let code = put(step, send.from.as_ref(), mail).err()?;
+            Some(Undelivered { to: mail.to.clone(), code: code.as_str().into() })
+        });
+        CommandReply::Sent(SendMailResponse { undelivered: undelivered.collect() })
+    })
+}
+
+fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &OutgoingMail) -> Result<(), ErrorCode> {
+    let (user, device) = live(step.rows, mail.to.as_ref()).map_err(|_| ErrorCode::DeviceNotFound)?;
+    let place = Key::Mailbox(user.as_str(), device);
+    let mut mailbox: MailboxRow = rows::get(step.rows, &place).unwrap_or_default();
+    let bytes = mailbox.bytes + mail.ciphertext.len() as u64;
+    if mailbox.letters >= MAILBOX_LETTERS_MAX || bytes > MAILBOX_BYTES_MAX {
+        return Err(ErrorCode::QuotaExceeded);
+    }
+    mailbox = MailboxRow { last_sequence: mailbox.last_sequence + 1, letters: mailbox.letters + 1, bytes };
+    let letter = Mail {
+        sequence: mailbox.last_sequence,
+        from: from.cloned(),
+        kind: mail.kind,
+        ciphertext: mail.ciphertext.clone(),
+        time_ms: step.now(),
+    };
+    rows::put(step.rows, &Key::Letter(user.as_str(), device, letter.sequence), &letter);
+    rows::put(step.rows, &place, &mailbox);
+    Ok(())
+}
+
+pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {
+    let (user, device) = live(step.rows, taken.device.as_ref())?;
+    let place = Key::Mailbox(user.as_str(), device);
+    let Some(mut mailbox) = rows::get::<MailboxRow>(step.rows, &place) else { return Ok(done()) };
+    let (from, _) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
+    let to = key::after(&Key::Letter(user.as_str(), device, taken.up_to));
+    for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
+        mailbox.letters -= 1;
+        mailbox.bytes -= rows::decode::<Mail>(&key, value).ciphertext.len() as u64;
+        step.rows.delete(&key);
+    }
+    rows::put(step.rows, &place, &mailbox);
+    Ok(done())
+}
+
+/// The sequence of the last letter that the device has taken out.
+pub(crate) fn taken<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
+    let mailbox: MailboxRow = rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default();
+    mailbox.last_sequence - u64::from(mailbox.letters)
+}
+
+/// Deletes the mailbox of a device that has ended.
+pub(crate) fn forget<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
+    let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
+    rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));
+    rows::delete(rows, &Key::Mailbox(user, device));
+}

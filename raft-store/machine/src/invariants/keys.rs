@@ -1,0 +1,75 @@
+//! The invariants of one-time keys, mailboxes and backups.
+
+use unibus_proto::id::DeviceId;
+use unibus_proto::limits::ONE_TIME_KEYS_MAX;
+use unibus_proto::row::{KeyBackupRow, KeyPoolRow, MailboxRow};
+use unibus_proto::v1::{Mail, OneTimeKey, Signed};
+
+use crate::invariants::{Result, count, each_row, ensure};
+use crate::key::{self, Key, ordinal};
+use crate::rows::{self, Rows};
+
+pub(crate) fn check<R: Rows>(rows: &R) -> Result {
+    let (mut keys, mut letters) = (0, 0);
+    each_row::<_, KeyPoolRow>(rows, &[ordinal::KEY_POOL], |key, pool| {
+        let Key::KeyPool(user, device) = key else { return Ok(()) };
+        keys += u64::from(pool.available);
+        pool_is_sound(rows, user, device, &pool)
+    })?;
+    each_row::<_, MailboxRow>(rows, &[ordinal::MAILBOX], |key, mailbox| {
+        let Key::Mailbox(user, device) = key else { return Ok(()) };
+        letters += u64::from(mailbox.letters);
+        mailbox_is_sound(rows, user, device, &mailbox)
+    })?;
+    each_row::<_, KeyBackupRow>(rows, &[ordinal::KEY_BACKUP], |key, backup| {
+        let Key::KeyBackup(user) = key else { return Ok(()) };
+        backup_is_sound(rows, user, &backup)
+    })?;
+    ensure(keys == count(rows, &[ordinal::ONE_TIME_KEY]), || "one-time keys without a pool".into())?;
+    ensure(letters == count(rows, &[ordinal::LETTER]), || "letters without a mailbox".into())
+}
+
+/// The keys of a pool are counted, have ids up to its highest one, and belong to a live device.
+fn pool_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, pool: &KeyPoolRow) -> Result {
+    ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
+    let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
+    let found = rows.scan(&from, &to, usize::MAX);
+    let taken: u32 = pool.takers.iter().map(|taker| taker.keys).sum();
+    ensure(taken + pool.available <= ONE_TIME_KEYS_MAX, || {
+        format!("{taken} keys were taken of it, it has counted others")
+    })?;
+    ensure(found.len() == pool.available as usize, || format!("{} keys, it counts {}", found.len(), pool.available))?;
+    found.into_iter().try_for_each(|(key, value)| {
+        let signed: Signed = rows::decode(&key, value);
+        let id = signed.decode_unverified::<OneTimeKey>().map_err(|error| error.to_string())?.key_id;
+        let is_there = Key::parse(&key) == Some(Key::OneTimeKey(user, device, id));
+        ensure(is_there && id <= pool.highest_id, || format!("key {id} stands elsewhere, or above the highest"))
+    })
+}
+
+/// The keys of a backup are counted, and none belongs to a later version.
+fn backup_is_sound<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Result {
+    let found = |from, to| {
+        let (from, to) = key::range_of_backups(user, from, to);
+        rows.scan(&from, &to, usize::MAX).len()
+    };
+    let (now, later) = (found(backup.version, backup.version + 1), found(backup.version + 1, u64::MAX));
+    ensure((now, later) == (backup.keys as usize, 0), || {
+        format!("{now} keys, it counts {}; {later} of later ones", backup.keys)
+    })
+}
+
+/// The letters of a mailbox are counted, end at its last sequence without a gap, and belong to a live device.
+fn mailbox_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, mailbox: &MailboxRow) -> Result {
+    ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
+    let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
+    let letters = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode::<Mail>(&key, value));
+    let letters: Vec<Mail> = letters.collect();
+    let bytes: usize = letters.iter().map(|letter| letter.ciphertext.len()).sum();
+    ensure((letters.len(), bytes) == (mailbox.letters as usize, mailbox.bytes as usize), || {
+        format!("{} letters of {bytes} bytes, it counts {mailbox:?}", letters.len())
+    })?;
+    let first = mailbox.last_sequence + 1 - letters.len() as u64;
+    let expected = first..=mailbox.last_sequence;
+    ensure(letters.iter().map(|letter| letter.sequence).eq(expected), || "its letters have a gap".into())
+}

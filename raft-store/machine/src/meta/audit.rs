@@ -1,0 +1,132 @@
+//! The audit log: commands made in an admin's name, and their results. The machine writes it when it decides
+//! the command, so neither happens without the other.
+
+use prost::Message;
+use unibus_proto::audit::hash;
+use unibus_proto::limits::AUDIT_ENTRIES_MAX;
+use unibus_proto::log::{GrantChange, NodeAdd, NodeDrain, NodeRemove, PlannedNode, UserAdd, UserChange, UserRekey};
+use unibus_proto::row::AuditRow;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{AuditEntry, KeyChange, UserRole, UserStatus};
+
+use crate::key::Key;
+use crate::meta::user::LOCAL_ACTOR;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step};
+
+/// Characters kept of each name: a refused command can contain anything.
+const TEXT_MAX: usize = 300;
+
+/// A command that is decided once and audited.
+pub(crate) trait AuditedCommand: Message {
+    /// Distinguishes commands of different kinds that have the same bytes.
+    const NAME: &'static str;
+    /// The command as the audit log describes it.
+    fn audit_line(&self) -> AuditLine<'_>;
+    /// The command without its origin, so that a retry through another node is recognised.
+    fn without_origin(&self) -> Self;
+}
+
+/// A command as the audit log describes it.
+pub(crate) struct AuditLine<'a> {
+    pub request_id: &'a [u8],
+    verb: &'static str,
+    object: String,
+    actor: &'a str,
+    origin: &'a str,
+}
+
+macro_rules! audited {
+    ($kind:ident, |$it:ident| $verb:expr, $object:expr) => {
+        impl AuditedCommand for $kind {
+            const NAME: &'static str = stringify!($kind);
+
+            fn audit_line(&self) -> AuditLine<'_> {
+                let $it = self;
+                AuditLine {
+                    request_id: &$it.request_id,
+                    verb: $verb,
+                    object: $object,
+                    actor: &$it.actor,
+                    origin: &$it.origin,
+                }
+            }
+
+            fn without_origin(&self) -> Self {
+                Self { origin: String::new(), ..self.clone() }
+            }
+        }
+    };
+}
+
+audited!(UserAdd, |it| "user.add", format!("{}{}", it.handle, role(it.role())));
+audited!(UserChange, |it| "user.change", format!("{}{}{}", it.handle, role(it.role()), status(it.status())));
+audited!(UserRekey, |it| "user.rekey", {
+    let signed = it.change.as_ref().and_then(|proof| proof.change.as_ref());
+    let change: KeyChange = signed.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
+    let fingerprint: String = sha256(&change.user_key)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{} key {fingerprint}", change.user)
+});
+audited!(GrantChange, |it| if it.removes { "grant.remove" } else { "grant.add" }, {
+    let grant = it.grant.clone().unwrap_or_default();
+    let rights: Vec<String> = grant.rights().map(|right| format!("{right:?}").to_lowercase()).collect();
+    format!("{} {} on {}", it.principal, rights.join(","), grant.filter)
+});
+audited!(NodeAdd, |it| "node.add", {
+    let name = it.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
+    if it.replaces == 0 { name } else { format!("{name} for node {}", it.replaces) }
+});
+audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }, format!("node {}", it.node_id));
+audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
+
+/// The audit entry of a recovery, which is started on a node and not over the API.
+pub(crate) fn recovery(node: u64, lost: &[u64]) -> AuditLine<'static> {
+    let lost: Vec<String> = lost.iter().map(u64::to_string).collect();
+    let object = format!("node {node} goes on without {}", lost.join(", "));
+    AuditLine { request_id: &[], verb: "cluster.recover", object, actor: LOCAL_ACTOR, origin: "" }
+}
+
+/// The audit entry of a restored backup.
+pub(crate) fn restore(nodes: &[PlannedNode]) -> AuditLine<'static> {
+    let nodes: Vec<String> = nodes.iter().map(|node| format!("{} (node {})", node.name, node.node_id)).collect();
+    let object = format!("a backup goes on with {}", nodes.join(", "));
+    AuditLine { request_id: &[], verb: "cluster.restore", object, actor: LOCAL_ACTOR, origin: "" }
+}
+
+fn role(role: UserRole) -> &'static str {
+    match role {
+        UserRole::Unspecified => "",
+        UserRole::Member => " member",
+        UserRole::Admin => " admin",
+    }
+}
+
+fn status(status: UserStatus) -> &'static str {
+    match status {
+        UserStatus::Unspecified => "",
+        UserStatus::Active => " reinstated",
+        UserStatus::Revoked => " revoked",
+    }
+}
+
+/// Appends an entry; the oldest is deleted beyond [`AUDIT_ENTRIES_MAX`].
+pub(crate) fn record<R: Rows>(step: &mut Step<'_, R>, audit_line: AuditLine<'_>, answer: &CommandReply) {
+    let short = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
+    let sequence = step.group.audit_entries + 1;
+    let entry = AuditEntry {
+        sequence,
+        time_ms: step.now(),
+        actor: short(audit_line.actor),
+        verb: audit_line.verb.into(),
+        object: short(&audit_line.object),
+        result: if let CommandReply::Rejected(reject) = answer { reject.code.clone() } else { "OK".into() },
+        origin: short(audit_line.origin),
+        request_id: audit_line.request_id.to_vec().into(),
+        previous_hash: std::mem::take(&mut step.group.audit_hash),
+    };
+    (step.group.audit_entries, step.group.audit_hash) = (sequence, hash(&entry).to_vec().into());
+    rows::put(step.rows, &Key::Audit(sequence), &AuditRow { entry: Some(entry) });
+    if let Some(oldest) = sequence.checked_sub(AUDIT_ENTRIES_MAX) {
+        rows::delete(step.rows, &Key::Audit(oldest));
+    }
+}

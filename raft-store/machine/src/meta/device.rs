@@ -1,0 +1,391 @@
+//! Devices. A device's bundle is signed by the device key and the user key; bundles are named in hash-chained
+//! lists signed by the user key.
+//!
+//! The checks are public, so that admission runs the same ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ClusterId, DeviceId, Handle};
+use unibus_proto::limits::{DEVICE_BUNDLE_BYTES_MAX, DEVICE_LIST_BYTES_MAX, DEVICES_MAX, ENDED_DEVICES_MAX};
+use unibus_proto::log::{DeviceListPut, DeviceListReply, UserAttach};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::{DeviceListRow, DeviceRow};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList, EndedDevice, Reject, Signed};
+
+use crate::e2e::keys;
+use crate::e2e::mailbox;
+use crate::event::Event;
+use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require};
+use crate::key::{self, Key};
+use crate::room::access;
+use crate::room::epoch;
+use crate::rows::{self, Rows};
+use crate::signatures;
+use crate::step::{CommandReply, Step, done};
+
+/// Limits on the algorithms that a bundle names, and on the bytes of each name.
+const ALGORITHMS_MAX: usize = 16;
+const ALGORITHM_BYTES_MAX: usize = 64;
+
+/// A device with a verified bundle.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VerifiedDevice {
+    /// The device id, which matches its keys.
+    pub id: DeviceId,
+    /// SHA-256 of the bundle's payload, by which device lists name it.
+    pub hash: [u8; 32],
+    /// The bundle.
+    pub bundle: DeviceBundle,
+}
+
+impl VerifiedDevice {
+    /// Refuses a device that has expired at `now_ms`.
+    pub fn check_live(&self, now_ms: u64) -> Result<(), Reject> {
+        let expires = self.bundle.expires_ms;
+        require(expires == 0 || now_ms < expires, || {
+            let message = format!(
+                "device {} expired at {expires} ms and can no longer be used (the current Unix time is {now_ms} ms); \
+                 renew its bundle (its signed keys), or use another device",
+                self.id
+            );
+            reject(ErrorCode::Forbidden, message)
+        })
+    }
+}
+
+/// Checks that a bundle is signed by the device and the user, names this user, and has an id that matches its
+/// keys.
+pub fn verify_bundle(
+    cluster: ClusterId,
+    signed: &Signed,
+    user: &Handle,
+    user_key: &[u8],
+) -> Result<VerifiedDevice, Reject> {
+    at_most(signed.encoded_len(), DEVICE_BUNDLE_BYTES_MAX, "bytes of a device bundle")?;
+    let bundle: DeviceBundle = signed.decode_unverified().map_err(invalid)?;
+    let key = public_key(&bundle.ed25519_key, "device key")?;
+    require(bundle.user == user.as_str(), || {
+        invalid(format!("device bundle: it is of user {:?}, expected {user}", bundle.user))
+    })?;
+    require(bundle.user_key_fingerprint == sha256(user_key)[..], || {
+        let what = "it was made with another key than the user has; use the identity file that was made last";
+        invalid(format!("device bundle of {user}: {what}"))
+    })?;
+    signatures::verify::<DeviceBundle>(cluster, signed, &[&key, user_key]).map_err(invalid)?;
+    let curve = hash(&bundle.curve25519_key, "curve25519 key")?;
+    let id = DeviceId::of_keys(&key, &curve);
+    require(bundle.device_id == id.0[..], || invalid(format!("device bundle: its keys belong to device id {id}")))?;
+    check_description(&bundle)?;
+    Ok(VerifiedDevice { id, hash: signed.payload_hash(), bundle })
+}
+
+fn check_description(bundle: &DeviceBundle) -> Result<(), Reject> {
+    match DeviceKind::try_from(bundle.kind).unwrap_or_default() {
+        DeviceKind::Unspecified => return Err(invalid("device kind: found none, expected service, agent or person")),
+        DeviceKind::Agent => drop(parse::<Handle>(&bundle.owner)?),
+        DeviceKind::Service | DeviceKind::Person => {
+            require(bundle.owner.is_empty(), || invalid("device bundle: only an agent's device has an owner"))?;
+        }
+    }
+    require(bundle.expires_ms == 0 || bundle.expires_ms > bundle.created_ms, || {
+        invalid("device bundle: it expires before it was created")
+    })?;
+    at_most(bundle.algorithms.len(), ALGORITHMS_MAX, "algorithms of a device")?;
+    bundle
+        .algorithms
+        .iter()
+        .try_for_each(|name| at_most(name.len(), ALGORITHM_BYTES_MAX, "bytes of an algorithm's name"))
+}
+
+/// The changes that a valid device list makes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct DeviceListChange {
+    /// The list's version.
+    pub version: u64,
+    /// SHA-256 of the list's payload.
+    pub hash: [u8; 32],
+    /// Bundles that are new in this list.
+    pub added: Vec<(DeviceId, Signed)>,
+    /// Devices that the list no longer names.
+    pub ended: Vec<DeviceId>,
+}
+
+/// Checks the next device list of a user against the user's row and the bundles of their live devices.
+///
+/// The list is signed by the pinned user key and continues the hash chain. Each bundle that it names is known
+/// or comes along. A device that it no longer names is listed as ended, and stays so in all later lists.
+pub fn verify_device_list(
+    cluster: ClusterId,
+    user: &Handle,
+    row: &DeviceListRow,
+    live: &[Signed],
+    put: &DeviceListPut,
+) -> Result<DeviceListChange, Reject> {
+    let signed = put.device_list.as_ref().ok_or_else(|| invalid("no device list"))?;
+    at_most(signed.encoded_len(), DEVICE_LIST_BYTES_MAX, "bytes of a device list")?;
+    let list: DeviceList = signed.verify(cluster, &[&row.user_key]).map_err(invalid)?;
+    require(list.user == user.as_str(), || invalid(format!("device list: it is of {:?}, expected {user}", list.user)))?;
+    check_chain(row, &list)?;
+    let named = check_shape(&list)?;
+    let live = live_devices(live);
+    let fresh = fresh_devices(cluster, user, &row.user_key, &named, &put.bundles)?;
+    let kept: BTreeMap<DeviceId, [u8; 32]> =
+        live.iter().filter(|(_, hash)| named.contains(*hash)).map(|(&id, &hash)| (id, hash)).collect();
+    check_known(&named, &kept, &fresh)?;
+    let gone: Vec<DeviceId> =
+        live.keys().filter(|id| !kept.contains_key(id) && !fresh.contains_key(id)).copied().collect();
+    check_ended(row, &list, &live, &gone, kept.keys().chain(fresh.keys()))?;
+    let added = fresh.into_iter().map(|(id, (_, signed))| (id, signed)).collect();
+    Ok(DeviceListChange { version: list.version, hash: signed.payload_hash(), added, ended: gone })
+}
+
+fn check_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
+    let next = row.version + 1;
+    if list.version == next && list.previous_hash == row.hash {
+        return Ok(());
+    }
+    let message = match list.version {
+        version if version == next => {
+            format!(
+                "version {next} of the device list does not follow the user's current list: its previous_hash \
+                 differs; read the current device list, and sign a new one based on it"
+            )
+        }
+        version => format!(
+            "the device list is out of order: it has version {version}, but the user's next version must be {next}; \
+             read the current device list, and sign a new one based on it"
+        ),
+    };
+    Err(Reject { expected: next, ..reject(ErrorCode::SequenceMismatch, message) })
+}
+
+/// Returns the bundle hashes that the list names.
+fn check_shape(list: &DeviceList) -> Result<BTreeSet<[u8; 32]>, Reject> {
+    at_most(list.bundle_hashes.len(), DEVICES_MAX, "devices of a list")?;
+    at_most(list.ended.len(), ENDED_DEVICES_MAX, "ended devices of a list")?;
+    require(list.bundle_hashes.is_sorted_by(|a, b| a < b), || {
+        invalid("device list: its bundle hashes are not ascending")
+    })?;
+    list.bundle_hashes.iter().map(|bytes| hash(bytes, "bundle hash")).collect()
+}
+
+fn live_devices(live: &[Signed]) -> BTreeMap<DeviceId, [u8; 32]> {
+    let device = |signed: &Signed| {
+        let bundle: DeviceBundle = signed.decode_unverified().ok()?;
+        Some((DeviceId::from_bytes(&bundle.device_id).ok()?, signed.payload_hash()))
+    };
+    live.iter().filter_map(device).collect()
+}
+
+type Fresh = BTreeMap<DeviceId, ([u8; 32], Signed)>;
+
+fn fresh_devices(
+    cluster: ClusterId,
+    user: &Handle,
+    user_key: &[u8],
+    named: &BTreeSet<[u8; 32]>,
+    bundles: &[Signed],
+) -> Result<Fresh, Reject> {
+    at_most(bundles.len(), DEVICES_MAX, "bundles beside a device list")?;
+    let mut fresh = BTreeMap::new();
+    for signed in bundles {
+        let device = verify_bundle(cluster, signed, user, user_key)?;
+        require(named.contains(&device.hash), || {
+            invalid(format!(
+                "the device list was sent with a bundle (signed keys) for device {}, but does not include that \
+                 bundle; add the bundle's hash to the list, or omit the bundle",
+                device.id
+            ))
+        })?;
+        fresh.insert(device.id, (device.hash, signed.clone()));
+    }
+    Ok(fresh)
+}
+
+/// Checks that each named bundle is known and that no device has two.
+fn check_known(named: &BTreeSet<[u8; 32]>, kept: &BTreeMap<DeviceId, [u8; 32]>, fresh: &Fresh) -> Result<(), Reject> {
+    let known: BTreeSet<_> = kept.values().chain(fresh.values().map(|(hash, _)| hash)).collect();
+    require(named.iter().all(|hash| known.contains(hash)), || {
+        invalid("device list: it names a bundle that is not known; send the bundle along")
+    })?;
+    let devices: BTreeSet<_> = kept.keys().chain(fresh.keys()).collect();
+    require(devices.len() == named.len(), || invalid("device list: it names two bundles of one device"))
+}
+
+fn check_ended<'a>(
+    row: &DeviceListRow,
+    list: &DeviceList,
+    live: &BTreeMap<DeviceId, [u8; 32]>,
+    gone: &[DeviceId],
+    mut now: impl Iterator<Item = &'a DeviceId>,
+) -> Result<(), Reject> {
+    let before = ended_before(row);
+    let mut ended = BTreeMap::new();
+    for device in &list.ended {
+        let id = DeviceId::from_bytes(&device.device_id).map_err(invalid)?;
+        let reason = DeviceEnd::try_from(device.reason).unwrap_or_default();
+        require(reason != DeviceEnd::Unspecified, || invalid(format!("ended device {id}: no reason")))?;
+        require(before.contains_key(&id) || live.contains_key(&id), || {
+            invalid(format!("ended device {id}: it never was on the list"))
+        })?;
+        require(ended.insert(id, reason).is_none(), || invalid(format!("ended device {id}: named twice")))?;
+    }
+    for (id, was) in before {
+        let is = ended.get(&id).copied().unwrap_or_default();
+        require(is as i32 >= was as i32, || {
+            invalid(format!(
+                "the new device list drops device {id} from its ended devices, or changes it from revoked to retired; \
+                 neither is allowed, so keep the entry from the previous list"
+            ))
+        })?;
+    }
+    if let Some(id) = gone.iter().find(|id| !ended.contains_key(id)) {
+        return Err(invalid(format!(
+            "the new device list omits device {id}, which is still active; keep the device in the list, or list it as \
+             ended (retired or revoked)"
+        )));
+    }
+    match now.find(|id| ended.contains_key(id)) {
+        Some(id) => Err(invalid(format!(
+            "the new device list includes device {id} as active, but a retired or revoked device cannot be used \
+             again; create a new device instead"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn ended_before(row: &DeviceListRow) -> BTreeMap<DeviceId, DeviceEnd> {
+    let list = row.device_list.as_ref().and_then(|signed| signed.decode_unverified::<DeviceList>().ok());
+    reasons(&list.unwrap_or_default())
+}
+
+/// The devices that a list names as ended, with the reasons.
+fn reasons(list: &DeviceList) -> BTreeMap<DeviceId, DeviceEnd> {
+    let of = |device: &EndedDevice| Some((DeviceId::from_bytes(&device.device_id).ok()?, device.reason()));
+    list.ended.iter().filter_map(of).collect()
+}
+
+/// True if the list revokes a device that was not revoked before. Retired devices do not count: they lose
+/// access with the next regular change of keys.
+fn revokes(row: &DeviceListRow, list: &DeviceList) -> bool {
+    let revoked = |reasons: &BTreeMap<DeviceId, DeviceEnd>| {
+        reasons.values().filter(|reason| **reason == DeviceEnd::Revoked).count()
+    };
+    revoked(&reasons(list)) > revoked(&ended_before(row))
+}
+
+pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Result<CommandReply, Reject> {
+    let user: Handle = parse(&attach.handle)?;
+    public_key(&attach.user_key, "user key")?;
+    // Refuses the previous key from a node that has not learned the user's new one yet.
+    let replaced = access::row(step.rows, false, user.as_str()).user_key;
+    require(replaced.is_empty() || replaced == attach.user_key, || {
+        reject(ErrorCode::AlreadyExists, format!("user {user} has another key by now; nothing was changed"))
+    })?;
+    let key = Key::DeviceList(user.as_str());
+    if let Some(row) = rows::get::<DeviceListRow>(step.rows, &key) {
+        require(row.user_key == attach.user_key, || {
+            reject(
+                ErrorCode::AlreadyExists,
+                format!(
+                    "cannot register the key of user {user} in this shard, which already has a different key for that \
+                     user; nothing was changed"
+                ),
+            )
+        })?;
+        return Ok(done());
+    }
+    rows::put(step.rows, &key, &DeviceListRow { user_key: attach.user_key, ..Default::default() });
+    step.events.push(Event::DevicesChanged { user });
+    Ok(done())
+}
+
+/// Ends all devices of a user whose key was replaced, since what they hold was lost or stolen. Their one-time
+/// keys and letters are deleted, and the first list under the new key is version 1 again. The backup of the
+/// user's room keys stays: the recovery key still opens it, and nobody can sign in with the old key to fetch
+/// it. Returns true if the key differs from the one before.
+pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user_key: &Bytes) -> bool {
+    let Principal::User(user) = principal else { return false };
+    let place = Key::DeviceList(user.as_str());
+    if rows::get::<DeviceListRow>(step.rows, &place).is_none_or(|row| row.user_key == *user_key) {
+        return false;
+    }
+    let (from, to) = key::range_of_devices(user.as_str());
+    for (key, _) in step.rows.scan(&from, &to, usize::MAX) {
+        if let Some(Key::Device(_, device)) = Key::parse(&key) {
+            end(step.rows, user, device);
+        }
+    }
+    rows::put(step.rows, &place, &DeviceListRow { user_key: user_key.clone(), ..DeviceListRow::default() });
+    step.events.push(Event::DevicesChanged { user: user.clone() });
+    true
+}
+
+/// Deletes a device with its one-time keys and the letters that wait for it.
+fn end<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
+    rows::delete(rows, &Key::Device(user.as_str(), device));
+    keys::forget(rows, user.as_str(), device);
+    mailbox::forget(rows, user.as_str(), device);
+}
+
+pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> Result<CommandReply, Reject> {
+    let signed = put.device_list.as_ref().ok_or_else(|| invalid("no device list"))?;
+    let list: DeviceList = signed.decode_unverified().map_err(invalid)?;
+    let user: Handle = parse(&list.user)?;
+    let row: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str())).ok_or_else(|| {
+        reject(
+            ErrorCode::UserNotFound,
+            format!(
+                "cannot store the device list of user {user}: the shard does not have the user's public key yet, \
+                 which is needed to verify the list; register the key first (UserAttach)"
+            ),
+        )
+    })?;
+    if row.version > 0 && row.hash == signed.payload_hash()[..] {
+        return Ok(CommandReply::DeviceList(DeviceListReply { version: row.version }));
+    }
+    let live = live_bundles(step.rows, &user);
+    let change = verify_device_list(step.cluster, &user, &row, &live, &put)?;
+    let version = change.version;
+    if revokes(&row, &list) {
+        epoch::revoked(step, user.as_str());
+    } else if row.version > 0 {
+        // The first list needs no new keyrings: its signer opens the wraps for the user key.
+        epoch::readers_changed(step, user.as_str());
+    }
+    store(step, &user, row, put.device_list, change);
+    step.events.push(Event::DevicesChanged { user });
+    Ok(CommandReply::DeviceList(DeviceListReply { version }))
+}
+
+fn live_bundles<R: Rows>(rows: &R, user: &Handle) -> Vec<Signed> {
+    let (from, to) = key::range_of_devices(user.as_str());
+    let devices = rows.scan(&from, &to, usize::MAX).into_iter();
+    devices.filter_map(|(key, value)| rows::decode::<DeviceRow>(&key, value).bundle).collect()
+}
+
+fn store<R: Rows>(
+    step: &mut Step<'_, R>,
+    user: &Handle,
+    row: DeviceListRow,
+    device_list: Option<Signed>,
+    change: DeviceListChange,
+) {
+    for device in change.ended {
+        end(step.rows, user, device);
+    }
+    for (device, bundle) in change.added {
+        rows::put(step.rows, &Key::Device(user.as_str(), device), &DeviceRow { bundle: Some(bundle) });
+    }
+    let row = DeviceListRow {
+        user_key: row.user_key,
+        version: change.version,
+        hash: change.hash.to_vec().into(),
+        device_list,
+    };
+    rows::put(step.rows, &Key::DeviceList(user.as_str()), &row);
+}

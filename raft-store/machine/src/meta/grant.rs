@@ -1,0 +1,171 @@
+//! Grants, and passing changes of access on from meta to the shards.
+//!
+//! Each change in meta gets a version and a mark that it is pending (`PendingAccess`). The node that made it
+//! writes `AccessChanged` into the log of each shard, which takes only versions newer than its own, and then
+//! `AccessSettled` into meta's; the leader of meta finishes what was interrupted. So a shard may hear of a
+//! change twice, late and out of order.
+
+use std::collections::BTreeMap;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::GRANTS_PER_PRINCIPAL_MAX;
+use unibus_proto::log::{AccessChanged, AccessSettled, GrantChange, GrantReply};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::AccessRow;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::{Grant, Reject, Right, User, UserStatus};
+
+use crate::event::Event;
+use crate::fields::{invalid, parse, reject, require};
+use crate::key::{self, Key, ordinal};
+use crate::meta::device;
+use crate::meta::recovery::LOST_CHANGES_MAX;
+use crate::meta::user;
+use crate::mutants;
+use crate::request::once;
+use crate::room::access;
+use crate::room::epoch;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: GrantChange) -> Result<CommandReply, Reject> {
+    once(step, &change, |step| decide(step, &change))
+}
+
+fn decide<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<CommandReply, Reject> {
+    user::check_actor(step.rows, &change.actor)?;
+    let principal: Principal = parse(&change.principal)?;
+    let grant = change.grant.as_ref().ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
+    let filter: SubjectFilter = parse(&grant.filter)?;
+    let rights = check_rights(&principal, grant)?;
+    let user = match &principal {
+        Principal::User(handle) => Some(user::known(step.rows, handle)?),
+        Principal::Role(_) => None,
+    };
+    let before = access::row(step.rows, true, &change.principal).grants;
+    let grants = merged(&before, &filter, &rights, change.removes);
+    require(grants.len() <= GRANTS_PER_PRINCIPAL_MAX, || {
+        let why =
+            format!("{principal} has {GRANTS_PER_PRINCIPAL_MAX} grants, the most there may be; use wider filters");
+        reject(ErrorCode::QuotaExceeded, why)
+    })?;
+    let access_version = match grants == before {
+        true => 0,
+        false => update(step, &principal, user.as_ref(), Some(grants.clone())),
+    };
+    Ok(CommandReply::Grants(GrantReply { grants, access_version }))
+}
+
+fn check_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32>, Reject> {
+    let known = |right: &i32| !matches!(Right::try_from(*right), Ok(Right::Unspecified) | Err(_));
+    require(!grant.rights.is_empty() && grant.rights.iter().all(known), || {
+        invalid("grant: expected one or more of the rights publish, subscribe, create, manage and backup")
+    })?;
+    let backs_up = grant.rights.contains(&Right::Backup.into());
+    require(!backs_up || (matches!(principal, Principal::User(_)) && grant.filter == ">"), || {
+        invalid("grant: backup is for single users, and on > only: a backup has all rooms")
+    })?;
+    let manages = grant.rights.contains(&Right::Manage.into());
+    require(!manages || matches!(principal, Principal::User(_)), || {
+        invalid("grant: manage is for single users, whose keys sign the changes of a room; name them one by one")
+    })?;
+    Ok(grant.rights.clone())
+}
+
+/// The grants after adding or removing these rights, ascending by filter.
+fn merged(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: bool) -> Vec<Grant> {
+    let mut by_filter: BTreeMap<_, _> =
+        grants.iter().map(|grant| (grant.filter.clone(), grant.rights.clone())).collect();
+    let held = by_filter.entry(filter.to_string()).or_default();
+    held.retain(|right| !rights.contains(right));
+    if !removes {
+        held.extend(rights);
+    }
+    held.sort_unstable();
+    held.dedup();
+    let left = by_filter.into_iter().filter(|(_, rights)| !rights.is_empty());
+    left.map(|(filter, rights)| Grant { filter, rights }).collect()
+}
+
+/// True if the grants have the form that [`merged`] gives them. Rights that this version does not know are
+/// accepted.
+pub(crate) fn is_merged(grants: &[Grant]) -> bool {
+    let ascends = grants.is_sorted_by(|a, b| a.filter < b.filter);
+    ascends && grants.iter().all(|grant| !grant.rights.is_empty() && grant.rights.is_sorted_by(|a, b| a < b))
+}
+
+/// Stores a principal's new access and marks it as pending for the shards. Returns its version.
+fn update<R: Rows>(
+    step: &mut Step<'_, R>,
+    principal: &Principal,
+    user: Option<&User>,
+    grants: Option<Vec<Grant>>,
+) -> u64 {
+    let name = principal.to_string();
+    let before = access::row(step.rows, true, &name);
+    step.group.access_version += 1;
+    let version = step.group.access_version;
+    let row = AccessRow {
+        version,
+        status: user.map_or(UserStatus::Unspecified, User::status).into(),
+        role: user.map(|user| user.role).unwrap_or_default(),
+        key_fingerprint: user.map(|user| sha256(&user.user_key).to_vec().into()).unwrap_or_default(),
+        grants: grants.unwrap_or(before.grants),
+        user_key: user.filter(|user| user.key_change.is_some()).map(|user| user.user_key.clone()).unwrap_or_default(),
+    };
+    rows::put(step.rows, &Key::Access(&name), &row);
+    step.rows.put(Key::PendingAccess(&name).encode(), Default::default());
+    version
+}
+
+/// Stores the changed role or status of a user. Returns the version to tell the shards.
+pub(crate) fn user_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user: &User) -> u64 {
+    update(step, principal, Some(user), None)
+}
+
+/// Marks the access of every principal as pending, with new versions, after `unibus-node recover`: shards may
+/// have lost changes that meta had passed on, or know newer ones than meta does now.
+pub(crate) fn tell_again<R: Rows>(step: &mut Step<'_, R>) {
+    step.group.access_version += LOST_CHANGES_MAX;
+    let (from, to) = key::range_of_kind(ordinal::ACCESS);
+    for (place, value) in step.rows.scan(&from, &to, usize::MAX) {
+        let Some(Key::Access(name)) = Key::parse(&place) else { continue };
+        step.group.access_version += 1;
+        let row = AccessRow { version: step.group.access_version, ..rows::decode(&place, value) };
+        rows::put(step.rows, &Key::Access(name), &row);
+        step.rows.put(Key::PendingAccess(name).encode(), Default::default());
+    }
+}
+
+/// Stores in a shard the access that meta sent.
+pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Result<CommandReply, Reject> {
+    let principal: Principal = parse(&told.principal)?;
+    let key = Key::AccessCopy(&told.principal);
+    let known: AccessRow = rows::get(step.rows, &key).unwrap_or_default();
+    require(is_merged(&told.grants), || invalid(format!("access of {principal}: its grants are not merged")))?;
+    let takes_away = told.grants.is_empty() || told.status == UserStatus::Revoked as i32;
+    if told.version > known.version && !(takes_away && mutants::is(mutants::ACCESS_CHANGE_IGNORED)) {
+        let is_revoked = told.status() == UserStatus::Revoked && known.status() != UserStatus::Revoked;
+        let is_reinstated = told.status() != UserStatus::Revoked && known.status() == UserStatus::Revoked;
+        let has_devices = rows::exists(step.rows, &Key::DeviceList(&told.principal));
+        let is_rekeyed = has_devices && !told.user_key.is_empty() && device::rekey(step, &principal, &told.user_key);
+        if has_devices && (is_revoked || is_rekeyed) {
+            epoch::revoked(step, &told.principal);
+        } else if told.is_home && (is_revoked || is_reinstated) {
+            epoch::readers_changed(step, &told.principal);
+        }
+        let AccessChanged { version, status, role, key_fingerprint, grants, user_key, .. } = told;
+        rows::put(step.rows, &key, &AccessRow { version, status, role, key_fingerprint, grants, user_key });
+        step.events.push(Event::AccessChanged { principal });
+    }
+    Ok(done())
+}
+
+/// Removes the pending mark once every shard has this version.
+pub(crate) fn settle<R: Rows>(step: &mut Step<'_, R>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
+    if access::row(step.rows, true, &settled.principal).version == settled.version {
+        rows::delete(step.rows, &Key::PendingAccess(&settled.principal));
+    }
+    Ok(done())
+}

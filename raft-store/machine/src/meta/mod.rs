@@ -1,0 +1,10 @@
+//! The cluster as a whole: its nodes, users, devices, grants and room directory. The group *meta* decides them.
+
+pub(crate) mod audit;
+pub(crate) mod cluster;
+pub(crate) mod device;
+pub(crate) mod directory;
+pub(crate) mod grant;
+pub(crate) mod node;
+pub(crate) mod recovery;
+pub(crate) mod user;

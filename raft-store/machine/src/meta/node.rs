@@ -1,0 +1,212 @@
+//! The registry of nodes and their wanted states. A used id stays registered for ever, so that no other disk
+//! ever votes under it. A replacement is one intent: the new node and the departure of the old one are
+//! recorded together, and the reconciler carries both out.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::NodeId;
+use unibus_proto::limits::NODES_MAX;
+use unibus_proto::log::{NodeAdd, NodeDrain, NodeGone, NodeRemove, PlannedNode};
+use unibus_proto::row::{ClusterRow, NodeRow};
+use unibus_proto::v1::{NodeState, Reject};
+
+use crate::fields::{invalid, reject, require};
+use crate::key::{Key, ordinal, range_of_kind};
+use crate::meta::cluster::validate_node;
+use crate::meta::recovery::LOST_CHANGES_MAX;
+use crate::meta::user::check_actor;
+use crate::request::once;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
+    once(step, &add, |step| add_new(step, &add))
+}
+
+fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandReply, Reject> {
+    check_actor(step.rows, &add.actor)?;
+    let node = add.node.as_ref().ok_or_else(|| invalid("node: not set, expected the node to take in"))?;
+    validate_node(node)?;
+    if let Some(known) = find(step.rows, node.node_id) {
+        return added_before(&known, add, node);
+    }
+    let names_taken = all(step.rows).into_iter().filter(|row| state(row) != NodeState::Removed);
+    let mut named = names_taken.filter_map(|row| row.node).filter(|known| known.name == node.name);
+    require(named.next().is_none(), || {
+        let why = format!("another node is named {:?}; give the new one another name, or remove that one", node.name);
+        reject(ErrorCode::AlreadyExists, format!("node {}: {why}", node.node_id))
+    })?;
+    let replaced = if add.replaces == 0 { None } else { Some(replaceable(step.rows, add.replaces)?) };
+    let staying = all(step.rows).iter().filter(|row| stays(row) && id_of(row) != add.replaces).count();
+    require(staying < NODES_MAX, || {
+        reject(
+            ErrorCode::QuotaExceeded,
+            format!("node {:?}: the cluster has {staying} nodes, at most {NODES_MAX}; remove one first", node.name),
+        )
+    })?;
+    if let Some(mut replaced) = replaced {
+        replaced.replaced_by = node.node_id;
+        put(step, NodeState::Removing, replaced);
+    }
+    let row = NodeRow { node: Some(node.clone()), replaces: add.replaces, ..NodeRow::default() };
+    put(step, NodeState::Voter, row);
+    Ok(done())
+}
+
+/// Accepts a retry of the same node, and refuses any other node under its id.
+fn added_before(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Result<CommandReply, Reject> {
+    let id = node.node_id;
+    require(stays(known), || {
+        let remedy = "a node id is never used again: mint another node with `unibus-node plan --add`";
+        reject(ErrorCode::AlreadyExists, format!("node {id} was removed from the cluster; {remedy}"))
+    })?;
+    require(known.node.as_ref() == Some(node) && known.replaces == add.replaces, || {
+        let remedy = "to put another disk in its place, mint a new node and replace this one";
+        reject(ErrorCode::AlreadyExists, format!("node {id} is a member already, and otherwise; {remedy}"))
+    })?;
+    Ok(done())
+}
+
+fn replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+    let row = known(rows, id)?;
+    require(state(&row) != NodeState::Removed && row.replaced_by == 0, || {
+        let what = if row.replaced_by == 0 { "was removed" } else { "is being replaced" };
+        reject(ErrorCode::AlreadyExists, format!("node {id} {what} already; add the new node without replacing one"))
+    })?;
+    Ok(row)
+}
+
+pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result<CommandReply, Reject> {
+    once(step, &drain, |step| {
+        check_actor(step.rows, &drain.actor)?;
+        let row = known(step.rows, drain.node_id)?;
+        require(stays(&row), || leaving(drain.node_id))?;
+        let wanted = if drain.draining { NodeState::Draining } else { NodeState::Voter };
+        require(!drain.draining || another_may_lead(step.rows, drain.node_id), || {
+            let why = "no other node would be left to lead; undrain or add one first";
+            reject(ErrorCode::Forbidden, format!("drain node {}: {why}", drain.node_id))
+        })?;
+        if state(&row) != wanted {
+            put(step, wanted, row);
+        }
+        Ok(done())
+    })
+}
+
+pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Result<CommandReply, Reject> {
+    once(step, &remove, |step| {
+        check_actor(step.rows, &remove.actor)?;
+        let row = known(step.rows, remove.node_id)?;
+        if !stays(&row) {
+            return Ok(done());
+        }
+        let others = all(step.rows).iter().filter(|row| stays(row) && id_of(row) != remove.node_id).count();
+        require(others > 0, || {
+            let why = "it is the last node of the cluster; add another one first";
+            reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
+        })?;
+        require(another_may_lead(step.rows, remove.node_id), || {
+            let why = "every other node is drained, none could lead in its place; undrain or add one first";
+            reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
+        })?;
+        put(step, NodeState::Removing, row);
+        Ok(done())
+    })
+}
+
+/// Marks a node as removed, once the reconciler has seen that no group has it as a member.
+pub(crate) fn gone<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
+    let row = known(step.rows, gone.node_id)?;
+    require(!stays(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
+    if state(&row) != NodeState::Removed {
+        put(step, NodeState::Removed, row);
+    }
+    Ok(done())
+}
+
+/// Marks all nodes but `left` as removed, after they were lost for good. Returns their ids. The registry's
+/// version jumps, so that a lost node that comes back all the same has an older one, however often it was
+/// changed there.
+pub(crate) fn lose_others<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
+    let left = known(step.rows, left)?;
+    require(state(&left) != NodeState::Removed, || leaving(id_of(&left)))?;
+    let others =
+        all(step.rows).into_iter().filter(|row| id_of(row) != id_of(&left) && state(row) != NodeState::Removed);
+    let others: Vec<NodeRow> = others.collect();
+    let lost = others.iter().map(id_of).collect();
+    others.into_iter().for_each(|row| put(step, NodeState::Removed, row));
+    put(step, NodeState::Voter, NodeRow { replaced_by: 0, ..left });
+    skip_versions(step);
+    Ok(lost)
+}
+
+/// Marks all nodes as removed and registers `new` ones, on which a backup is restored.
+pub(crate) fn lose_all<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
+    for node in new {
+        validate_node(node)?;
+        let id = node.node_id;
+        require(find(step.rows, id).is_none(), || invalid(format!("node {id}: its id was used before the backup")))?;
+    }
+    let lost = all(step.rows).into_iter().filter(|row| state(row) != NodeState::Removed);
+    lost.collect::<Vec<_>>().into_iter().for_each(|row| put(step, NodeState::Removed, row));
+    for node in new {
+        put(step, NodeState::Voter, NodeRow { node: Some(node.clone()), ..NodeRow::default() });
+    }
+    skip_versions(step);
+    Ok(())
+}
+
+/// Raises the registry's version above any that a lost node may have.
+fn skip_versions<R: Rows>(step: &mut Step<'_, R>) {
+    let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
+    let nodes_version = cluster.nodes_version + LOST_CHANGES_MAX;
+    rows::put(step.rows, &Key::Cluster, &ClusterRow { nodes_version, ..cluster });
+}
+
+fn another_may_lead<R: Rows>(rows: &R, but: u64) -> bool {
+    all(rows).iter().any(|row| state(row) == NodeState::Voter && id_of(row) != but)
+}
+
+fn known<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+    let unknown = || invalid(format!("node {id}: not known; list the nodes with `unibusctl node list`"));
+    find(rows, id).ok_or_else(unknown)
+}
+
+fn leaving(id: u64) -> Reject {
+    reject(ErrorCode::Forbidden, format!("node {id} leaves or has left the cluster; that cannot be undone"))
+}
+
+fn find<R: Rows>(rows: &R, id: u64) -> Option<NodeRow> {
+    rows::get(rows, &Key::Node(NodeId(id)))
+}
+
+/// All nodes, removed ones included.
+pub(crate) fn all<R: Rows>(rows: &R) -> Vec<NodeRow> {
+    let (from, to) = range_of_kind(ordinal::NODE);
+    rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode(&key, value)).collect()
+}
+
+/// The wanted state of a node.
+pub(crate) fn state(row: &NodeRow) -> NodeState {
+    match row.state() {
+        NodeState::Unspecified => NodeState::Voter,
+        state => state,
+    }
+}
+
+/// True if the node is to be a member of the cluster.
+pub(crate) fn stays(row: &NodeRow) -> bool {
+    matches!(state(row), NodeState::Voter | NodeState::Draining)
+}
+
+fn id_of(row: &NodeRow) -> u64 {
+    row.node.as_ref().map_or(0, |node| node.node_id)
+}
+
+/// Writes a node's row and raises the registry's version.
+pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, state: NodeState, row: NodeRow) {
+    let row = NodeRow { state: state.into(), changed_ms: step.now(), ..row };
+    rows::put(step.rows, &Key::Node(NodeId(id_of(&row))), &row);
+    let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
+    let nodes_version = cluster.nodes_version + 1;
+    rows::put(step.rows, &Key::Cluster, &ClusterRow { nodes_version, ..cluster });
+}

@@ -1,0 +1,204 @@
+//! The cluster's users: an allowlist. No user is ever overwritten, and at least one active admin always
+//! remains.
+
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::log::{UserAdd, UserChange, UserRekey, UserReply};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::UserRow;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{KeyChange, KeyChangeProof, Reject, User, UserRole, UserStatus};
+
+use crate::event::Event;
+use crate::fields::{at_most, invalid, parse, public_key, reject, require};
+use crate::key::{self, Key, ordinal};
+use crate::meta::device::verify_bundle;
+use crate::meta::grant;
+use crate::request::once;
+use crate::rows::{self, Rows};
+use crate::signatures;
+use crate::step::{CommandReply, Step};
+
+/// The actor of commands that come through a node's local socket; no user has this handle.
+pub const LOCAL_ACTOR: &str = "local";
+/// Users per scan while looking for another active admin.
+const SCAN_PAGE: usize = 256;
+/// Limit for a signed change of a key, which takes about 350 bytes.
+const KEY_CHANGE_BYTES_MAX: usize = 1 << 10;
+
+pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
+    once(step, &add, |step| add_new(step, &add))
+}
+
+fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
+    let handle: Handle = parse(&add.handle)?;
+    require(handle.as_str() != LOCAL_ACTOR, || invalid(format!("handle {LOCAL_ACTOR:?} is reserved; choose another")))?;
+    public_key(&add.user_key, "user key")?;
+    let role = UserRole::try_from(add.role).unwrap_or_default();
+    require(role != UserRole::Unspecified, || invalid("user role: found none, expected MEMBER or ADMIN"))?;
+    check_actor(step.rows, &add.actor)?;
+    if let Some(user) = find(step.rows, handle.as_str()) {
+        require(user.user_key == add.user_key, || {
+            reject(
+                ErrorCode::AlreadyExists,
+                format!("user {handle} exists with another key; nothing was changed; choose another handle"),
+            )
+        })?;
+        return Ok(answer(user, false, 0));
+    }
+    let user = User {
+        handle: add.handle.clone(),
+        user_key: add.user_key.clone(),
+        role: role.into(),
+        status: UserStatus::Active.into(),
+        created_ms: step.now(),
+        key_change: None,
+    };
+    Ok(store(step, handle, user, true))
+}
+
+pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {
+    once(step, &change, |step| change_existing(step, &change))
+}
+
+fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Result<CommandReply, Reject> {
+    let handle: Handle = parse(&change.handle)?;
+    let role = UserRole::try_from(change.role).map_err(|_| invalid(format!("user role {}: unknown", change.role)))?;
+    let status =
+        UserStatus::try_from(change.status).map_err(|_| invalid(format!("user status {}: unknown", change.status)))?;
+    check_actor(step.rows, &change.actor)?;
+    let before = known(step.rows, &handle)?;
+    let mut user = before.clone();
+    if role != UserRole::Unspecified {
+        user.set_role(role);
+    }
+    if status != UserStatus::Unspecified {
+        user.set_status(status);
+    }
+    let rises_revoked = user.status() == UserStatus::Revoked && user.role() > before.role();
+    require(!rises_revoked, || {
+        reject(ErrorCode::Forbidden, format!("user {handle} is revoked; reinstate him before giving him a role"))
+    })?;
+    let loses_admin = is_active_admin(&before) && !is_active_admin(&user);
+    require(!loses_admin || has_other_admin(step.rows, handle.as_str()), || {
+        reject(
+            ErrorCode::Forbidden,
+            format!("user {handle} is the last active admin of the cluster; make another user admin first"),
+        )
+    })?;
+    if user == before {
+        return Ok(answer(user, false, 0));
+    }
+    Ok(store(step, handle, user, false))
+}
+
+pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: UserRekey) -> Result<CommandReply, Reject> {
+    once(step, &rekey, |step| rekey_existing(step, &rekey))
+}
+
+/// Replaces a user's key and revokes the user. The shards end the devices of the old key when they are told
+/// (`device::rekey`); only then is the user reinstated.
+fn rekey_existing<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
+    check_actor(step.rows, &rekey.actor)?;
+    let admin = find(step.rows, &rekey.actor).ok_or_else(|| {
+        reject(ErrorCode::Forbidden, "change of a key: it takes an admin who signs it, and the local socket has no key")
+    })?;
+    let proof = rekey.change.as_ref().ok_or_else(|| invalid("change of a key: not set"))?;
+    let change = verify_key_change(step.cluster, proof)?;
+    let is_the_admins =
+        change.actor_user == admin.handle && proof.actor.as_ref().is_some_and(|actor| actor.user_key == admin.user_key);
+    require(is_the_admins, || {
+        reject(ErrorCode::Forbidden, format!("change of a key: it is not signed by {}, who asks for it", admin.handle))
+    })?;
+    let handle: Handle = parse(&change.user)?;
+    let before = known(step.rows, &handle)?;
+    require(change.user != admin.handle, || {
+        let message = format!(
+            "change of a key: {handle} cannot replace the own one; another admin does, whom `unibus-node admin add` makes \
+             where there is none"
+        );
+        reject(ErrorCode::Forbidden, message)
+    })?;
+    require(before.user_key != change.user_key, || {
+        let message = format!(
+            "user {handle} has this key already; nothing was changed; after a theft the user makes a new identity"
+        );
+        reject(ErrorCode::AlreadyExists, message)
+    })?;
+    require(change.previous_key_fingerprint == sha256(&before.user_key)[..], || {
+        let message =
+            format!("user {handle} got another key meanwhile; nothing was changed; look at it and sign again");
+        reject(ErrorCode::SequenceMismatch, message)
+    })?;
+    let status = UserStatus::Revoked.into();
+    let user = User { user_key: change.user_key, status, key_change: rekey.change.clone(), ..before };
+    Ok(store(step, handle, user, false))
+}
+
+/// Checks that a change of a user's key is signed by a device of the admin that it names. Does not check that
+/// this user is an admin of the cluster.
+pub fn verify_key_change(cluster: ClusterId, proof: &KeyChangeProof) -> Result<KeyChange, Reject> {
+    let signed = proof.change.as_ref().ok_or_else(|| invalid("change of a key: not set"))?;
+    let actor = proof.actor.as_ref().ok_or_else(|| invalid("change of a key: no proof of who signed it"))?;
+    let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("change of a key: no device bundle"))?;
+    at_most(signed.encoded_len(), KEY_CHANGE_BYTES_MAX, "bytes of a change of a key")?;
+    let change: KeyChange = signed.decode_unverified().map_err(invalid)?;
+    let device = verify_bundle(cluster, bundle, &parse(&change.actor_user)?, &actor.user_key)?;
+    require(change.actor_device == device.id.0[..], || invalid("change of a key: another device has signed it"))?;
+    signatures::verify::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
+    public_key(&change.user_key, "user key")?;
+    Ok(change)
+}
+
+/// Checks that the actor is an active admin at this place in the log; they may have lost that since
+/// admission.
+pub(crate) fn check_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), Reject> {
+    let allowed = actor == LOCAL_ACTOR || find(rows, actor).is_some_and(|user| is_active_admin(&user));
+    require(allowed, || {
+        let actor: String = actor.chars().take(80).collect();
+        reject(ErrorCode::Forbidden, format!("{actor:?} is no active admin of the cluster; ask one to do this"))
+    })
+}
+
+/// The user with this handle.
+pub(crate) fn find<R: Rows>(rows: &R, handle: &str) -> Option<User> {
+    rows::get::<UserRow>(rows, &Key::User(handle))?.user
+}
+
+/// The user with this handle, or the reject for an unknown one.
+pub(crate) fn known<R: Rows>(rows: &R, handle: &Handle) -> Result<User, Reject> {
+    find(rows, handle.as_str()).ok_or_else(|| {
+        reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
+    })
+}
+
+pub(crate) fn is_active_admin(user: &User) -> bool {
+    user.role() == UserRole::Admin && user.status() == UserStatus::Active
+}
+
+fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
+    let (mut from, to) = key::range_of_kind(ordinal::USER);
+    loop {
+        let page = rows.scan(&from, &to, SCAN_PAGE);
+        let Some((last, _)) = page.last() else { return false };
+        from = [last, &[0][..]].concat();
+        let mut users = page.into_iter().filter_map(|(key, value)| rows::decode::<UserRow>(&key, value).user);
+        if users.any(|user| user.handle != except && is_active_admin(&user)) {
+            return true;
+        }
+    }
+}
+
+fn store<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: bool) -> CommandReply {
+    rows::put(step.rows, &Key::User(handle.as_str()), &UserRow { user: Some(user.clone()) });
+    step.events.push(Event::UserChanged { user: handle.clone() });
+    // The shards treat unknown users as active members.
+    let is_usual = created && user.role() == UserRole::Member;
+    let access_version = if is_usual { 0 } else { grant::user_changed(step, &Principal::User(handle), &user) };
+    answer(user, created, access_version)
+}
+
+fn answer(user: User, created: bool, access_version: u64) -> CommandReply {
+    CommandReply::User(UserReply { user: Some(user), created, access_version })
+}

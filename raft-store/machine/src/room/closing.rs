@@ -1,0 +1,130 @@
+//! Removed rooms. A signed event closes a room in its shard: from there on nobody publishes or reads, and its
+//! entries and consumers are deleted, in steps if there are many. The shard notes that the directory must forget
+//! the room (`PendingRemoval`), which frees its subject; the leader of meta completes that if it was interrupted.
+//!
+//! The signed roster stays for a while, so that members who were away can verify that an admin removed the room
+//! and no node hides it. Producers stay until they expire: a retry of a stored message still gets its first
+//! answer. Then the room's last rows are deleted.
+
+use std::time::Duration;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
+use unibus_proto::log::{RoomForget, RoomPurge};
+use unibus_proto::row::RoomRow;
+use unibus_proto::v1::Reject;
+
+use crate::event::Event;
+use crate::fields::{invalid, reject, require, room_not_found};
+use crate::key::{Key, ordinal, range_of_producers, range_of_room};
+use crate::meta::directory;
+use crate::mutants;
+use crate::room;
+use crate::room::access;
+use crate::room::retention::{self, Work};
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+/// Interval between checks whether the last producer of a removed room has expired.
+const PRODUCERS_LOOK_MS: u64 = 600 * 1_000;
+/// Time for which the rows of a removed plaintext room without other members are kept: long enough for a late retry
+/// of its creation. Programs may make and remove such rooms each minute.
+const OWN_LIFETIME: Duration = Duration::from_secs(600);
+
+/// True if the room was removed.
+pub(crate) fn is_closed(room: &RoomRow) -> bool {
+    room.closed_ms > 0
+}
+
+/// The refusal for those who had access to a removed room.
+pub(crate) fn room_closed(room: &RoomRow) -> Reject {
+    let message = format!("room {} was removed by one of its admins; its subject is free for a new room", room.subject);
+    reject(ErrorCode::RoomClosed, message)
+}
+
+/// Closes a room whose last event was just appended. Retention deletes its entries.
+pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+    if mutants::is(mutants::REMOVAL_IGNORED) {
+        return;
+    }
+    room.closed_ms = step.now().max(1);
+    room.purged_below = room.next_sequence;
+    step.rows.put(Key::PendingRemoval(id).encode(), Default::default());
+    step.events.push(Event::RoomClosed { room: id });
+}
+
+/// Deletes the consumers of a removed room, and schedules the deletion of its last rows.
+pub(crate) fn tidy<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
+    let is_tidy = work.delete(step.rows, range_of_room(ordinal::CONSUMER, id));
+    let due_ms = if is_tidy { forgotten_at(room) } else { step.aged_ms() };
+    retention::remind(step, (id, room), due_ms);
+}
+
+/// The log time from which on the roster of a removed room is no longer kept.
+fn forgotten_at(room: &RoomRow) -> u64 {
+    let needs_proof = room.members > 1 || room.policy.is_some_and(|policy| policy.encrypt);
+    let lifetime = if needs_proof { REMOVED_ROOM_LIFETIME } else { OWN_LIFETIME };
+    room.closed_ms.saturating_add(lifetime.as_millis() as u64)
+}
+
+/// True if the room was removed so long ago that its last rows are to be deleted.
+pub(crate) fn is_over(room: &RoomRow, now_ms: u64) -> bool {
+    is_closed(room) && forgotten_at(room) <= now_ms
+}
+
+/// Deletes the last rows of a removed room, and returns true once none is left; until then it sets a later check.
+pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) -> bool {
+    let now = step.aged_ms();
+    let (from, to) = range_of_producers(id);
+    if rows::exists(step.rows, &Key::PendingRemoval(id)) || !step.rows.scan(&from, &to, 1).is_empty() {
+        retention::remind(step, (id, room), now.saturating_add(PRODUCERS_LOOK_MS));
+        return false;
+    }
+    let kinds = [ordinal::MEMBER, ordinal::EPOCH_BUMP, ordinal::ROSTER];
+    if !kinds.into_iter().all(|kind| work.delete(step.rows, range_of_room(kind, id))) {
+        retention::remind(step, (id, room), now);
+        return false;
+    }
+    rows::delete(step.rows, &Key::Room(id));
+    step.group.rooms -= 1;
+    true
+}
+
+/// In meta, deletes a removed room from the directory; in its shard, deletes the note that this has to be done.
+pub(crate) fn forget_in_directory<R: Rows>(
+    step: &mut Step<'_, R>,
+    forget: &RoomForget,
+) -> Result<CommandReply, Reject> {
+    let id = RoomId::from_bytes(&forget.room_id).map_err(invalid)?;
+    if step.id.is_meta() {
+        directory::forget(step, id);
+    } else {
+        rows::delete(step.rows, &Key::PendingRemoval(id));
+    }
+    Ok(done())
+}
+
+/// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
+pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
+    let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
+    let mut row: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    let access = access::in_room(step.rows, id, &row, &purge.user);
+    require(access.any(), || room_not_found(id))?;
+    require(!is_closed(&row), || room_closed(&row))?;
+    require(access.manage, || {
+        reject(
+            ErrorCode::Forbidden,
+            format!(
+                "{} is not an admin of room {id} and cannot change the room; ask one of its admins to do this",
+                purge.user
+            ),
+        )
+    })?;
+    let before = purge.before_sequence.min(row.next_sequence);
+    if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
+        row.purged_below = before;
+        room::put(step, id, row);
+    }
+    Ok(done())
+}

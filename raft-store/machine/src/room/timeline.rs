@@ -1,0 +1,206 @@
+//! The history of a room: its sequences, deliveries and segments.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::delivery::put_expires_ms;
+use unibus_proto::id::RoomId;
+use unibus_proto::log::SegmentSealed;
+use unibus_proto::position::Sequence;
+use unibus_proto::row::{GroupRow, RoomRow, SegmentRow};
+use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, delivery};
+
+use crate::event::{Event, StoredDelivery};
+use crate::fields::{hash, invalid, reject, require};
+use crate::key::Key;
+use crate::mutants;
+use crate::room::retention;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+/// Field numbers of a message, and of a part of a blob, in a delivery.
+const MESSAGE_IN_DELIVERY: u32 = 3;
+const PART_IN_DELIVERY: u32 = 5;
+/// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
+const DELIVERY_OVERHEAD_BYTES: usize = 64;
+
+/// Consecutive new entries of one room.
+#[derive(Default)]
+pub(crate) struct Appender {
+    deliveries: Vec<StoredDelivery>,
+    bytes: u64,
+    /// Buffer for the next delivery; the deliveries of a group share one allocation.
+    buffer: BytesMut,
+    /// Time to live of the messages in ms, 0 = no limit; `None` for roster events.
+    ttl_ms: Option<u64>,
+}
+
+/// User, device and producer of a message, encoded once for all messages of a group.
+pub(crate) struct Sender(Vec<u8>);
+
+impl Sender {
+    pub(crate) fn new(user: &str, device_id: &Bytes, producer_id: &Bytes) -> Self {
+        let (device_id, producer_id) = (device_id.clone(), producer_id.clone());
+        let fields = StoredMessage { user: user.into(), device_id, producer_id, ..StoredMessage::default() };
+        Self(fields.encode_to_vec())
+    }
+}
+
+impl Appender {
+    /// Allocates for these messages of a sender, which have a time to live in ms; 0 = no limit.
+    pub(crate) fn for_messages(sender: &Sender, messages: &[OutgoingMessage], ttl_ms: u64) -> Self {
+        let each = |message: &OutgoingMessage| message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES;
+        let buffer = BytesMut::with_capacity(messages.iter().map(each).sum());
+        Self { deliveries: Vec::with_capacity(messages.len()), bytes: 0, buffer, ttl_ms: Some(ttl_ms) }
+    }
+
+    /// Gives the entry the room's next sequence and encodes it.
+    pub(crate) fn push(&mut self, room: &mut RoomRow, at_ms: u64, entry: delivery::Entry) -> Sequence {
+        let delivery = Delivery { sequence: room.next_sequence, time_ms: at_ms, entry: Some(entry) };
+        delivery.encode_raw(&mut self.buffer);
+        self.take(room, at_ms)
+    }
+
+    /// Does the same for a message: writes the bytes that `push` would, without building the delivery first.
+    pub(crate) fn push_message(
+        &mut self,
+        room: &mut RoomRow,
+        at_ms: u64,
+        sender: &Sender,
+        number: u64,
+        message: OutgoingMessage,
+    ) -> Sequence {
+        let field = if message.part { PART_IN_DELIVERY } else { MESSAGE_IN_DELIVERY };
+        let rest = StoredMessage { number, headers: message.headers, body: message.body, ..StoredMessage::default() };
+        let length = sender.0.len() + rest.encoded_len();
+        let head = Delivery { sequence: room.next_sequence, time_ms: at_ms, entry: None };
+        let field_bytes = key_len(field) + encoded_len_varint(length as u64);
+        self.buffer.reserve(head.encoded_len() + field_bytes + length);
+        head.encode_raw(&mut self.buffer);
+        encode_key(field, WireType::LengthDelimited, &mut self.buffer);
+        encode_varint(length as u64, &mut self.buffer);
+        self.buffer.extend_from_slice(&sender.0);
+        rest.encode_raw(&mut self.buffer);
+        put_expires_ms(retention::expires_ms(at_ms, self.ttl_ms.unwrap_or_default()), &mut self.buffer);
+        self.take(room, at_ms)
+    }
+
+    /// Counts the encoded bytes as the room's next entry.
+    fn take(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
+        let (sequence, bytes) = (Sequence(room.next_sequence), self.buffer.split().freeze());
+        room.next_sequence += 1;
+        if mutants::is(mutants::SEQUENCE_SKIPPED) && sequence.0 % 50 == 49 {
+            room.next_sequence += 1;
+        }
+        self.bytes += bytes.len() as u64;
+        self.deliveries.push(StoredDelivery { sequence, at_ms, bytes });
+        sequence
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.deliveries.is_empty()
+    }
+
+    /// Passes the entries to the open segment, and cuts it when it is full.
+    pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+        let segment = step.group.segment;
+        retention::count(step, (id, room), segment, &self.deliveries, self.ttl_ms);
+        step.events.push(Event::Appended { segment, room: id, deliveries: self.deliveries });
+        step.group.segment_bytes += self.bytes;
+        if step.group.segment_bytes >= step.segment_bytes_max {
+            cut(step);
+        }
+    }
+}
+
+/// Completes the open segment; later entries go into a new one.
+fn cut<R: Rows>(step: &mut Step<'_, R>) {
+    let segment = step.group.segment;
+    step.events.push(Event::SegmentCut { segment });
+    let row = SegmentRow { live: step.group.segment_live, ..SegmentRow::default() };
+    rows::put(step.rows, &Key::Segment(segment), &row);
+    step.group.segment += 1;
+    step.group.segment_bytes = 0;
+    step.group.segment_live = 0;
+}
+
+/// True if the open segment has entries, and all of them are below the floors of their rooms.
+pub(crate) fn is_spent(group: &GroupRow) -> bool {
+    group.segment_bytes > 0 && group.segment_live == 0
+}
+
+/// Records length and hash of a complete segment. The first record stands, and each replica compares its file
+/// with it.
+pub(crate) fn seal<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
+    let SegmentSealed { segment, length, .. } = sealed;
+    if length == 0 && sealed.hash.is_empty() {
+        // A message may have come in the meantime, or another such command.
+        if segment == step.group.segment && is_spent(&step.group) {
+            cut(step);
+        }
+        return Ok(done());
+    }
+    let hash = hash(&sealed.hash, "segment hash")?;
+    require(segment < step.group.segment, || {
+        invalid(format!("segment {segment} is not complete; the open one is {}", step.group.segment))
+    })?;
+    // Without a row, it was sealed and dropped.
+    let Some(row) = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment)) else { return Ok(done()) };
+    if retention::is_sealed(&row) {
+        require(row.length == length && row.hash == sealed.hash, || {
+            let message = format!(
+                "cannot record segment file {segment} as complete: the cluster has already recorded a different \
+                 length or hash for it, so the copy on the node that sent this request may be damaged; check that \
+                 node's log and disk"
+            );
+            reject(ErrorCode::AlreadyExists, message)
+        })?;
+        return Ok(done());
+    }
+    step.events.push(Event::SegmentSealed { segment, length, hash });
+    retention::put_segment(step, segment, &SegmentRow { length, hash: sealed.hash, ..row });
+    Ok(done())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use unibus_proto::v1::Header;
+
+    use super::*;
+
+    fn messages() -> impl Strategy<Value = Vec<OutgoingMessage>> {
+        let header = ("[a-z]{0,4}", "[a-z]{0,200}").prop_map(|(name, value)| Header { name, value });
+        let message = (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>())
+            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part });
+        prop::collection::vec(message, 0..8)
+    }
+
+    proptest! {
+        #[test]
+        fn a_message_is_encoded_as_prost_would(
+            (user, device, producer) in ("[a-z]{0,9}", any::<[u8; 32]>(), any::<[u8; 8]>()),
+            (sequence, at_ms, first) in (0..u64::MAX / 2, any::<u64>(), 1..u64::MAX / 2),
+            (messages, ttl_ms) in (messages(), prop_oneof![Just(0), any::<u64>()]),
+        ) {
+            let (device_id, producer_id) = (Bytes::copy_from_slice(&device), Bytes::copy_from_slice(&producer));
+            let sender = Sender::new(&user, &device_id, &producer_id);
+            let mut room = RoomRow { next_sequence: sequence, ..RoomRow::default() };
+            let mut appender = Appender::for_messages(&sender, &messages, ttl_ms);
+            for (number, message) in (first..).zip(messages) {
+                let (device_id, producer_id, sequence) = (device_id.clone(), producer_id.clone(), room.next_sequence);
+                let OutgoingMessage { headers, body, part } = message.clone();
+                let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body };
+                let entry = if part { delivery::Entry::Part(stored) } else { delivery::Entry::Message(stored) };
+                let entry = Some(entry);
+                let mut wanted = BytesMut::from(&Delivery { sequence, time_ms: at_ms, entry }.encode_to_vec()[..]);
+                put_expires_ms(retention::expires_ms(at_ms, ttl_ms), &mut wanted);
+                appender.push_message(&mut room, at_ms, &sender, number, message);
+                prop_assert_eq!(&appender.deliveries.last().expect("pushed").bytes[..], &wanted[..]);
+            }
+            let bytes: usize = appender.deliveries.iter().map(|delivery| delivery.bytes.len()).sum();
+            prop_assert_eq!(appender.bytes, bytes as u64);
+        }
+    }
+}
