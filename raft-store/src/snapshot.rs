@@ -34,6 +34,7 @@ mod rows;
 mod spare;
 mod stage;
 
+pub(crate) use files::ROWS_SUFFIX;
 pub use manifest::{Manifest, RowsFile};
 pub use open::Base;
 pub use rows::{PAGE_ROWS, RowPages, RowSource};
@@ -362,7 +363,7 @@ pub(crate) async fn newest_manifest<E: Env>(env: &E, dir: &Path) -> Option<PathB
 /// The name of the file of rows with this hash.
 pub(crate) fn rows_name(hash: &[u8; 32]) -> String {
     let hex = hash.iter().map(|byte| format!("{byte:02x}"));
-    hex.chain([files::ROWS_SUFFIX.to_owned()]).collect()
+    hex.chain([ROWS_SUFFIX.to_owned()]).collect()
 }
 
 /// A snapshot whose files are in their final places.

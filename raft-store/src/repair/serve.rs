@@ -1,5 +1,6 @@
 //! The serving side of repairs: supplies other nodes from the files of this one.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::codec::decode_log_id;
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, NetError, OpenMode};
 use crate::file_hash::{self, BLOCK_BYTES, FileHasher};
 use crate::segment::{segment_path, segments_dir};
-use crate::snapshot::{newest_manifest, rows_name, snapshots_dir};
+use crate::snapshot::{ROWS_SUFFIX, newest_manifest, rows_name, snapshots_dir};
 use crate::store::group_dir;
 use crate::stream::decode;
 use crate::wal::Wal;
@@ -30,17 +31,21 @@ pub(super) struct LocalData<E: Env> {
     pub asked: Arc<Watched<E, Option<GroupId>>>,
 }
 
+/// The files of rows that a peer may ask for.
+type Offered<E> = BTreeMap<PathBuf, <<E as Env>::Disk as Disk>::File>;
+
 impl<E: Env> LocalData<E> {
     /// Answers requests until the peer is done.
     pub async fn serve(&self, (mut tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
+        let mut offered = Offered::<E>::new();
         while let Some(frame) = rx.recv().await? {
             let request: RepairRequest = decode(Some(frame))?;
             let data = match request.want {
                 Some(Want::Entry(want)) => self.payload(&want).await,
                 Some(Want::Hashes(want)) => self.hashes(&want).await,
                 Some(Want::Part(want)) => self.part(&want).await,
-                Some(Want::Manifest(of)) => self.manifest(GroupId(of.group)).await,
-                Some(Want::Rows(want)) => self.rows(&want).await,
+                Some(Want::Manifest(of)) => self.manifest(GroupId(of.group), &mut offered).await,
+                Some(Want::Rows(want)) => self.rows(&want, &offered).await,
                 None => None,
             };
             let response = RepairResponse { found: data.is_some(), data: data.unwrap_or_default() };
@@ -71,18 +76,26 @@ impl<E: Env> LocalData<E> {
         self.segment(want).await?.read_at(want.offset, length).await.ok()
     }
 
-    async fn manifest(&self, group: GroupId) -> Option<Bytes> {
+    /// The newest manifest. The files of rows stay open, because newer snapshots may delete them during a slow transfer.
+    async fn manifest(&self, group: GroupId, offered: &mut Offered<E>) -> Option<Bytes> {
         self.asked.update(|asked| *asked = Some(group));
         let dir = snapshots_dir(&group_dir(&self.dir, group));
         let file = self.env.disk().open(&newest_manifest(&self.env, &dir).await?, OpenMode::Read).await.ok()?;
+        offered.clear();
+        for name in self.env.disk().list(&dir).await.ok()?.into_iter().filter(|name| name.ends_with(ROWS_SUFFIX)) {
+            let path = dir.join(name);
+            if let Ok(rows) = self.env.disk().open(&path, OpenMode::Read).await {
+                offered.insert(path, rows);
+            }
+        }
         file.read_at(0, usize::try_from(file.len().await.ok()?).ok()?).await.ok()
     }
 
-    async fn rows(&self, want: &RowsWant) -> Option<Bytes> {
+    async fn rows(&self, want: &RowsWant, offered: &Offered<E>) -> Option<Bytes> {
         let name = rows_name(&want.hash[..].try_into().ok()?);
         let path = snapshots_dir(&group_dir(&self.dir, GroupId(want.group))).join(name);
         let length = usize::try_from(want.length.min(BLOCK_BYTES)).ok()?;
-        self.env.disk().open(&path, OpenMode::Read).await.ok()?.read_at(want.offset, length).await.ok()
+        offered.get(&path)?.read_at(want.offset, length).await.ok()
     }
 
     async fn segment(&self, want: &SegmentWant) -> Option<<E::Disk as Disk>::File> {

@@ -26,12 +26,17 @@ impl<E: Env> Segments<E> {
         bytes_max: usize,
         count_max: usize,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let begun = now::<E>();
+        let mut waits = None;
         loop {
-            match self.read(room, from, bytes_max, count_max).await {
-                Err(TimelineError::Corrupt(_)) if begun.elapsed() < MEND_PATIENCE => sleep::<E>(MEND_POLL).await,
-                read => return read,
+            let read = self.read(room, from, bytes_max, count_max).await;
+            let Err(damage @ TimelineError::Corrupt(_)) = &read else { return read };
+            // A read may meet several damaged files, which are repaired one after another.
+            let found = damage.to_string();
+            waits.take_if(|(known, _)| *known != found);
+            if waits.get_or_insert_with(|| (found, now::<E>())).1.elapsed() >= MEND_PATIENCE {
+                return read;
             }
+            sleep::<E>(MEND_POLL).await;
         }
     }
 
