@@ -10,7 +10,7 @@ use unibus_proto::v1::SealedContent;
 use crate::transport::platform::{Platform, random};
 
 /// Bytes from which on a body is attached; shorter ones are sealed faster inside the Megolm message.
-const LONG: usize = 1 << 10;
+const LONG: usize = 2 << 10;
 
 /// A body, split for sealing.
 #[derive(Default)]
