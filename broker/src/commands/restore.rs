@@ -33,6 +33,9 @@ pub async fn run(args: &Restore) -> Result<(), String> {
     content.check()?;
     println!("{}", content.describe(&name, cluster));
     if args.dry_run {
+        if let Some(damage) = first_damage(&backups, &record) {
+            return Err(damage);
+        }
         eprintln!("nothing was written; the backup does not contain changes made after it began");
         return Ok(());
     }
