@@ -52,9 +52,9 @@ pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice,
 pub use error::{Error, ErrorCode, Situation};
 pub use raw::blob::{BlobReader, BlobWriter};
 pub use raw::client::Client;
-pub use raw::consumer::{Consumer, Fetched};
+pub use raw::consumer::{Consumer, ConsumerUpdate, Fetched};
 pub use raw::look_back::Seen;
-pub use raw::publish::{Ack, Message, Publisher, PublisherBuilder, Receipt, ResumePoint};
+pub use raw::publish::{Ack, Message, MessageId, Publisher, PublisherBuilder, Receipt, ResumePoint};
 pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
 pub use raw::rooms_consumer::RoomsConsumer;
 pub use raw::subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};

@@ -80,8 +80,16 @@ pub const LETTERS_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Entries of a consumer that are delivered and not acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
-/// Dead entries of a consumer.
+/// Dead letters of a consumer below feature level 9, and in one page of their list.
 pub const DEAD_MAX: u32 = 1_024;
+/// Dead letters of a consumer. Beyond that, a message that fails too often is tried again each hour.
+pub const DEAD_LETTERS_MAX: u32 = 100_000;
+/// Users with whom a consumer is shared.
+pub const SHARED_WITH_MAX: usize = 32;
+/// Consumers over filters of one user.
+pub const FILTERS_PER_USER_MAX: usize = 64;
+/// Consumers over filters in a cluster; each new room is compared with all of them.
+pub const FILTERS_MAX: usize = 1_000;
 /// Longest wait of a fetch for a message.
 pub const FETCH_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of letters in a device's mailbox.
@@ -117,6 +125,16 @@ pub const PRODUCER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Minimum lifetime that a producer may request. A producer that requests its own lifetime must also send its first
 /// request within this time of its creation.
 pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
+/// Bytes of a message id.
+pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
+/// Time for which a room remembers a message id, unless it has too many.
+pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// Time for which a room remembers every message id, however many it has.
+pub const MESSAGE_ID_LIFETIME_MIN: Duration = Duration::from_secs(120);
+/// Message ids that a room remembers. Within the minimum lifetime, that allows 2,080 new ids a second.
+pub const ROOM_IDS_MAX: u64 = 250_000;
+/// Message ids of a shard above which its busy rooms remember only 10,000 each, and those of the minimum lifetime.
+pub const SHARD_IDS_MAX: u64 = 500_000;
 /// Reserved message number with which a client asks for the state of a producer. The request stores nothing, and the
 /// answer is `OUT_OF_ORDER` with the next expected number, or `UNKNOWN_PRODUCER`.
 pub const PRODUCER_QUESTION: u64 = 1 << 62;

@@ -43,6 +43,20 @@ impl SubjectFilter {
         self.0.parse().ok()
     }
 
+    /// Returns whether it selects every subject that `other` selects.
+    pub fn covers(&self, other: &Self) -> bool {
+        let mut wanted = self.0.split('.');
+        let mut tokens = other.0.split('.');
+        loop {
+            match (wanted.next(), tokens.next()) {
+                (None, None) | (Some(">"), Some(_)) => return true,
+                (Some("*"), Some(token)) if token != ">" => {}
+                (Some(want), Some(token)) if want == token => {}
+                _ => return false,
+            }
+        }
+    }
+
     /// Returns whether it selects `subject`.
     pub fn matches(&self, subject: &Subject) -> bool {
         let mut wanted = self.0.split('.');

@@ -42,6 +42,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
     let only_grpc = "#[cfg(feature = \"grpc\")]";
     tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".unibus.v1.OutgoingMessage.id")
         .extern_path(".unibus.v1.DeliveryBatch", "crate::delivery::DeliveryBatch")
         .client_mod_attribute(".", only_grpc)
         .server_mod_attribute(".", only_grpc)

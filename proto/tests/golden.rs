@@ -77,12 +77,13 @@ fn every_kind_of_command() {
             Command::FeatureLevel(_) => "feature-level",
             Command::RoomForget(_) => "room-forget",
             Command::RoomPurge(_) => "room-purge",
+            Command::FilterChange(_) => "filter-change",
             Command::KeyringPut(_) => "keyring-put",
             Command::WrapsAdd(_) => "wraps-add",
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 39, "one of each kind");
+    assert_eq!(ex::commands().len(), 40, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -122,6 +123,28 @@ fn fields_of_level_7() {
     check("consumer-fetch-id", &log::ConsumerFetch { fetch_id: 7, ..ex::consumers::fetch_with_keys() });
     check("consumer-ack-fetch-id", &log::ConsumerAck { fetch_id: 7, ..ex::consumers::failed() });
     check("unacked-run-unconfirmed", &row::UnackedRun { fetch_id: 7, unconfirmed: true, ..Default::default() });
+}
+
+#[test]
+fn rows_of_level_9() {
+    let id = Some(Box::new(v1::MessageId { text: "order-17".into(), room_wide: true, producer_id: vec![1; 8].into() }));
+    check("outgoing-message-id", &v1::OutgoingMessage { id, ..Default::default() });
+    check("row-message-id", &row::MessageIdRow { sequence: 7, digest: Some(9) });
+    check("row-id-page", &row::IdPageRow { hashes: ex::id(1), last_ms: ex::AT });
+    check("row-room-ids", &row::RoomIdsRow { count: 65, first_page: 2, forgotten_ms: ex::AT, due_ms: ex::AT + 1 });
+    check("row-dead", &row::DeadRow { deliveries: 3, key: 4, reason: "exit 1".into(), failed_ms: ex::AT });
+    let shelf = |count| Some(row::ShelfRow { count, first_sequence: 3, end_sequence: 9 });
+    let shared_with = vec!["bob".to_owned()];
+    let consumer =
+        row::ConsumerRow { dead: shelf(1), revived: shelf(2), is_indexed: true, due_ms: ex::AT, ..Default::default() };
+    check("row-consumer-shelves", &row::ConsumerRow { shared_with: shared_with.clone(), ..consumer });
+    let filter =
+        row::FilterRow { key_header: "host".into(), created_ms: ex::AT, from_earliest: true, ..Default::default() };
+    check("row-filter", &row::FilterRow { paused: true, shared_with, ..filter });
+    check(
+        "row-sweep",
+        &row::SweepRow { after_room: ex::id(1), change: None, removes_before_ms: ex::AT, fills_gaps: true },
+    );
 }
 
 #[test]

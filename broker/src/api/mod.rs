@@ -27,6 +27,7 @@ mod rooms;
 pub mod server;
 mod status;
 mod users;
+mod work;
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
@@ -44,6 +45,7 @@ use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
+use unibus_proto::v1::work_service_server::WorkServiceServer;
 use unibus_raft_store::env::Env;
 
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -73,6 +75,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(DeviceServiceServer))
         .add_service(limited!(KeyServiceServer))
         .add_service(limited!(KeyringServiceServer))
+        .add_service(limited!(WorkServiceServer))
         .add_service(limited!(RoomServiceServer))
         .add_service(limited!(MessageServiceServer))
         .add_service(limited!(ConsumerServiceServer))

@@ -125,6 +125,7 @@ pub(super) fn is_little(command: &Command) -> bool {
         // Without new bundles it only ends devices, which is how a user locks out a stolen one.
         Command::DeviceListPut(put) => put.bundles.is_empty(),
         Command::GrantChange(change) => change.removes,
+        Command::FilterChange(change) => change.kind() == unibus_proto::log::filter_change::Kind::Remove,
         Command::ClusterInit(_)
         | Command::UserChange(_)
         | Command::UserRekey(_)

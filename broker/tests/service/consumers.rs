@@ -198,7 +198,7 @@ async fn a_consumer_is_paused_moved_and_tells_what_is_left() {
     let (name, reasons) = ("work".into(), vec![failed]);
     let ack = AckRequest { room: Some(by_subject("jobs.in")), name, settlements, reasons, ..Default::default() };
     alice.service.ack(&alice.caller, ack).await.unwrap();
-    let of = |name: &str| ListDeadRequest { room: Some(by_subject("jobs.in")), name: name.into() };
+    let of = |name: &str| ListDeadRequest { room: Some(by_subject("jobs.in")), name: name.into(), from_sequence: 0 };
     let dead = there.service.list_dead(&there.caller, of("work")).await.unwrap().messages;
     assert_eq!((dead.len(), dead[0].sequence, dead[0].reason.as_str()), (1, 1, "exit code 2"));
     let none = there.service.list_dead(&there.caller, of("other")).await.expect_err("no such consumer");

@@ -42,6 +42,14 @@ pub enum Mutant {
     KeyIgnored,
     /// Messages go when the fastest consumer is done, and not the slowest.
     SlowestIgnored,
+    /// A new room gets none of the consumers whose filters select it.
+    LateRoomIgnored,
+    /// A room that gets a message is not listed as having work.
+    WorkNotIndexed,
+    /// Dead letters that are to be tried again are dropped.
+    RevivedDropped,
+    /// Message ids are forgotten at once.
+    IdsForgottenEarly,
     /// A purge is acknowledged, and deletes nothing.
     PurgeIgnored,
     /// A room that was removed can be read on.

@@ -3,6 +3,7 @@
 
 pub mod file;
 pub mod in_order;
+pub mod jobs;
 pub mod keyrings;
 pub mod log_time;
 pub mod old_copies;
@@ -152,6 +153,8 @@ pub struct History {
     pub restored: Option<Box<History>>,
     /// Messages of a consumer with a key.
     pub in_order: in_order::InOrder,
+    /// Jobs with ids in the rooms of a filter.
+    pub jobs: jobs::Jobs,
     /// Events in the encrypted room.
     pub keyrings: keyrings::Keyrings,
     /// Faults that hit. No checker reads them; they explain the rest.
@@ -338,6 +341,7 @@ pub(crate) mod testing {
             removals: Default::default(),
             restored: None,
             in_order: Default::default(),
+            jobs: Default::default(),
             keyrings: Default::default(),
             faults: Vec::new(),
         }

@@ -5,6 +5,7 @@ pub mod consumers;
 pub mod ephemeral;
 pub mod fence;
 pub mod in_order;
+pub mod jobs;
 pub mod keyrings;
 pub mod log_time;
 pub mod monotonic_reads;
@@ -44,7 +45,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 19] = [
+pub const ALL: [Check; 20] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -63,6 +64,7 @@ pub const ALL: [Check; 19] = [
     removals::check,
     restored::check,
     in_order::check,
+    jobs::check,
     keyrings::check,
 ];
 

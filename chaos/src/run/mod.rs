@@ -245,6 +245,7 @@ impl Run {
         self.start_log_time(plan, rooms).await?;
         self.start_removals(plan).await;
         self.start_in_order(plan).await;
+        self.start_jobs(plan).await;
         let readers = self.start_readers(plan);
         let producers = self.start_producers(plan, rooms).await;
         let sampler = self.handle.spawn_in(Domain::HARNESS, self.clone().sample());
@@ -273,6 +274,7 @@ impl Run {
         self.drain(&readers, rooms).await?;
         self.drain_ephemeral(&members).await?;
         self.drain_consumer(rooms[0]).await?;
+        self.drain_jobs().await?;
         self.handle.note("drained");
         drop(sampler);
         self.power_cycle().await?;

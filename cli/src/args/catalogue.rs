@@ -34,6 +34,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("consumer put", Write, "subscribe to the room", "consumer"),
     ("consumer list", Read, "subscribe to the room", "consumer_list"),
     ("consumer retry", Write, "subscribe to the room", "consumer_retry"),
+    ("consumer skip", Destroy, "subscribe to the room", "consumer"),
     ("consumer reset", Write, "subscribe to the room", "consumer"),
     ("consumer pause", Write, "subscribe to the room", "consumer"),
     ("consumer resume", Write, "subscribe to the room", "consumer"),

@@ -3,11 +3,25 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use unibus_proto::id::ConsumerName;
+use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use crate::parse::{self, StartAt};
 use crate::place::{self, Place};
+
+/// A command of `consumer`, and the user whose consumer it names.
+#[derive(Debug, clap::Args)]
+pub struct ConsumerArgs {
+    /// Use the consumer of this user instead of your own
+    ///
+    /// Admins of a room may do everything with its consumers except create them. If a consumer is shared with you, you
+    /// may list it and handle its dead letters.
+    #[arg(long, global = true, value_name = "USER")]
+    pub owner: Option<Handle>,
+
+    #[command(subcommand)]
+    pub command: ConsumerCommand,
+}
 
 /// Commands of `consumer`.
 #[derive(Debug, Subcommand)]
@@ -15,7 +29,8 @@ pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
     /// A consumer is a durable work queue on a room's messages, and belongs to the user who creates it. If you give a
-    /// wildcard filter instead of one room, a consumer is created in each matching room.
+    /// wildcard filter instead of one room, each matching room gets the consumer. So do rooms that are created later,
+    /// from their first message on, whether or not a worker runs.
     ///
     /// If the consumer already exists, the settings that you omit keep their values. `--from SEQ` makes an existing
     /// consumer continue at that sequence number. Earlier messages that were delivered but not acknowledged still have
@@ -26,7 +41,8 @@ pub enum ConsumerCommand {
   unibusctl consumer put jobs.in workers --ack-wait 5m --deliveries-max 3
   unibusctl consumer put jobs.in workers --from 4711      # continues at this sequence
   unibusctl consumer put jobs.in by-host --key host       # in order for each host
-  unibusctl consumer put 'jobs.>' workers                 # in each of these rooms",
+  unibusctl consumer put 'jobs.>' workers                 # in each of these rooms, also later ones
+  unibusctl consumer put jobs.in workers --share bob,eve  # their workers take jobs too",
         after_help = "Next: unibusctl consume SUBJECT NAME"
     )]
     Put(ConsumerPutArgs),
@@ -43,8 +59,11 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
+        /// Also list the consumers of other users, in rooms that you administer or where they are shared with you
+        #[arg(long, conflicts_with = "owner")]
+        all: bool,
     },
-    /// Delivers dead letters again
+    /// Delivers dead letters again, or ends the pause before a retry
     ///
     /// A message becomes a dead letter when it reaches the consumer's delivery limit (`consumer put --deliveries-max`)
     /// without being acknowledged. The consumer then stops delivering the message, but the message stays in the room.
@@ -61,6 +80,27 @@ pub enum ConsumerCommand {
         /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<u64>,
+        /// Deliver the messages that are waiting for a retry now, instead of the dead letters
+        #[arg(long)]
+        waiting: bool,
+    },
+    /// Gives up all messages before a sequence number, and leaves later ones as they are
+    ///
+    /// Use it for messages that your workers can never decrypt, because they were published before you became a member.
+    /// Unlike `consumer reset`, it delivers nothing again. In a work queue (`--retain work`), the room then deletes these
+    /// messages unless another consumer needs them.
+    #[command(
+        before_help = "Examples:\n  unibusctl consumer skip jobs.in workers --before 4711",
+        after_help = "Next: unibusctl consumer list SUBJECT"
+    )]
+    Skip {
+        /// The room
+        subject: Subject,
+        /// The consumer
+        name: ConsumerName,
+        /// The first sequence number that is not skipped
+        #[arg(long, value_name = "SEQ")]
+        before: u64,
     },
     /// Restarts a consumer from another position
     ///
@@ -272,6 +312,16 @@ pub struct ConsumerPutArgs {
     /// changed after the consumer is created.
     #[arg(long, value_name = "HEADER")]
     pub key: Option<String>,
+
+    /// Users who may run workers for this consumer too, separated by commas; replaces the earlier list
+    ///
+    /// They run `unibusctl consume SUBJECT NAME --owner YOU`, and get messages only from rooms that they may read.
+    #[arg(long, value_name = "USERS", value_delimiter = ',')]
+    pub share: Option<Vec<Handle>>,
+
+    /// Stop sharing the consumer with other users
+    #[arg(long, conflicts_with = "share")]
+    pub unshare: bool,
 }
 
 /// Runs a worker that processes a consumer's messages, each at least once
@@ -314,6 +364,10 @@ pub struct ConsumeArgs {
     pub rooms: SubjectFilter,
     /// The consumer's name, as given to `consumer put`
     pub name: ConsumerName,
+
+    /// Work for the consumer of this user, who has shared it with you
+    #[arg(long, value_name = "USER")]
+    pub owner: Option<Handle>,
 
     /// Command to run for each message
     #[arg(last = true, value_name = "COMMAND")]

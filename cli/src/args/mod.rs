@@ -53,7 +53,7 @@ pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_asked as is_catalogue_asked};
 pub use check::{CheckArgs, Probe};
 pub use cluster::{CertCommand, CertRotateArgs, StatusArgs};
-pub use consumer::{ConsumeArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
+pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
 pub use device::{AboutArgs, DeviceArgs, DeviceCommand, IdentityCommand, IdentityNewArgs};
 pub use gate::{GateArgs, GateCommand};
 pub use grant::{AuthCommand, GrantArgs, GrantCommand, RightArg};
@@ -65,7 +65,7 @@ pub use org::{ApplyArgs, Removal};
 #[cfg(test)]
 pub use people::RoleArg;
 pub use people::{UserAddArgs, UserCommand};
-pub use publish::PubArgs;
+pub use publish::{IdScope, PubArgs};
 pub use request::{ReplyArgs, RequestArgs};
 pub use room::{MemberCommand, RetainArgs, RoomCommand};
 pub use service::{Membership, ServiceCommand, ServiceNewArgs};
@@ -166,13 +166,14 @@ pub enum Command {
     Consume(ConsumeArgs),
     /// Manages consumers: durable work queues on a room, shared by your workers
     #[command(
-        subcommand,
+        subcommand_required = true,
+        arg_required_else_help = true,
         before_help = "Examples:
   unibusctl consumer put jobs.in workers --from earliest
   unibusctl consumer list jobs.in",
         after_help = "Next: unibusctl consume SUBJECT NAME"
     )]
-    Consumer(ConsumerCommand),
+    Consumer(ConsumerArgs),
     #[allow(missing_docs)]
     Request(RequestArgs),
     #[allow(missing_docs)]
@@ -414,7 +415,7 @@ Messages:
   consumer     Manages consumers: durable work queues on a room, shared by your workers
   request      Sends a request to a room and prints the reply
   reply        Answers each request sent to a room by running a command and returning its output
-  explain      Explains why a message can or cannot be read
+  explain      Explains why a message can or cannot be read, or why a consumer does not deliver it
   blob         Stores and fetches files of any size
   gate         Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
   mcp          Runs a Model Context Protocol (MCP) server that lets a language model use unibus

@@ -30,6 +30,7 @@ use crate::parse;
   unibusctl pub ops.dpkg --lines < /var/log/dpkg.log
   tail -F app.log | unibusctl pub ops.app --lines -H host:web1
   unibusctl pub ops.doors open --ttl 10m
+  unibusctl pub shop.orders paid --id order-17   # safe to run again
   unibusctl pub ops.dpkg --lines --producer import-1 < dump.log   # safe to run again",
     after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
 )]
@@ -81,12 +82,26 @@ pub struct PubArgs {
     #[arg(long, value_name = "MESSAGES", value_parser = parse::rate)]
     pub rate: Option<NonZeroU32>,
 
+    /// An id of your choice, such as an order number: the room stores only the first message with this id
+    ///
+    /// A repeated command succeeds and reports the sequence of the first message, on any device of your user. With
+    /// --lines, each line gets the id ID/NUMBER, with its line number. A room remembers an id for a day, or for at least
+    /// two minutes if it gets more than 250,000 ids in a day. In a plaintext room, a different message with the same id
+    /// fails with the error ID_REUSED. In an encrypted room it is dropped as a duplicate, because the nodes cannot
+    /// compare messages. The nodes can read ids.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["producer", "resume"], value_parser = message_id)]
+    pub id: Option<String>,
+
+    /// Who shares the id: the devices of your user, or all users who publish with `--id-scope room`
+    #[arg(long, value_name = "SCOPE", requires = "id", value_enum)]
+    pub id_scope: Option<IdScope>,
+
     /// A name of your choice that makes the command safe to repeat: if you run it again with the same name and the same
     /// input, messages that are already stored are not stored a second time
     ///
     /// A --producer name applies only to the same device publishing to the same room. The cluster remembers the name
     /// for 24 hours after the last message published under it. Using the name with different input during that time
-    /// fails with the error ID_REUSED.
+    /// fails with the error ID_REUSED. In an encrypted room, only the last message that both runs have is compared.
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 
@@ -96,4 +111,21 @@ pub struct PubArgs {
     /// run. You can resume up to a day after that run published its last message.
     #[arg(long, value_name = "RUN", conflicts_with = "producer")]
     pub resume: Option<ResumePoint>,
+}
+
+/// The publishers who share a message id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum IdScope {
+    User,
+    Room,
+}
+
+/// Longest `--id`, which leaves space for a line number.
+const ID_BYTES_MAX: usize = 1_000;
+
+fn message_id(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=ID_BYTES_MAX => Ok(text.into()),
+        found => Err(format!("found {found} bytes, expected 1 to {ID_BYTES_MAX}")),
+    }
 }

@@ -78,13 +78,13 @@ pub struct SubArgs {
     pub count: Option<u64>,
 }
 
-/// Explains why a message can or cannot be read
+/// Explains why a message can or cannot be read, or why a consumer does not deliver it
 ///
 /// For a message in an encrypted room, the command verifies and decrypts the message on this machine, so the answer
 /// does not depend on trusting the cluster's nodes. The exit code is 1 if the message cannot be read.
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  unibusctl explain team.secrets 42",
+    before_help = "Examples:\n  unibusctl explain team.secrets 42\n  unibusctl explain jobs.in 42 --consumer workers",
     after_help = "Next: unibusctl room member list SUBJECT"
 )]
 pub struct ExplainArgs {
@@ -92,4 +92,12 @@ pub struct ExplainArgs {
     pub subject: Subject,
     /// The message's sequence number, as printed by `sub`
     pub sequence: u64,
+
+    /// Explain why this consumer does or does not deliver the message; the exit code is then 0
+    #[arg(long, value_name = "NAME")]
+    pub consumer: Option<unibus_proto::id::ConsumerName>,
+
+    /// The user whose consumer it is, if it is not yours
+    #[arg(long, value_name = "USER", requires = "consumer")]
+    pub owner: Option<unibus_proto::id::Handle>,
 }

@@ -177,7 +177,9 @@ pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, reque
     let room = gate.rooms.get(&hook.room).await?;
     let published = match hook.delivery(headers, &held.bytes).filter(|_| room.is_stored) {
         Some(delivery) => {
-            room.publish_once(&producer_name(&format!("hook/{name}"), &delivery), vec![message], None).await?
+            gate.rooms
+                .publish_once(&hook.room, &producer_name(&format!("hook/{name}"), &delivery), vec![message], None)
+                .await?
         }
         None => room.publish(vec![message], None).await?,
     };

@@ -117,7 +117,7 @@ fn open_keys(bus: &Unibus, out: Output) -> Option<Keys> {
         Err(error) => {
             out.talk(format!(
                 "cannot open {}, the file in which the gate records idempotency keys: {error}\n  the gate runs \
-                 without that file, but then accepts at most 10,000 idempotency keys a day for each room",
+                 without that file, but a room that gets more than 250,000 keys a day then forgets them sooner",
                 path.display()
             ));
             None

@@ -51,10 +51,9 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     let bodies = if is_lines { lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
-    let found = if key.is_some() { gate.rooms.get(&room).await? } else { gate.rooms.get_to_publish(&room).await? };
     let Published { first, last } = match key {
-        None => found.publish(messages, ttl).await?,
-        Some(key) => found.publish_once(&producer_name(&token.name, key), messages, ttl).await?,
+        None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await?,
+        Some(key) => gate.rooms.publish_once(&room, &producer_name(&token.name, key), messages, ttl).await?,
     };
     let sequence = |ack: &Ack| (ack.sequence.0 > 0).then_some(ack.sequence.0);
     let mut value = json!({

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use unibus_client::{Entry, ErrorCode, JobOutcome, Jobs, LeasedJob, Start, Unibus};
+use unibus_client::{ErrorCode, JobOutcome, Jobs, LeasedJob, Start, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
@@ -143,7 +143,10 @@ impl Inbox {
                 let is_missing = failure.code == ErrorCode::RoomNotFound.as_str();
                 let agent = &self.bus.identity().handle;
                 if is_missing {
-                    failure.remedy(format!("ask an admin to run: unibusctl agent new {agent}"))
+                    failure.remedy(format!(
+                        "{agent} has no inbox. Run the server as an agent that an admin has made with `unibusctl agent \
+                         new NAME`, or ask an admin to create the room {room} and add {agent} as a member"
+                    ))
                 } else {
                     failure
                 }
@@ -212,24 +215,11 @@ impl Inbox {
         let settled = match leased {
             Some(job) => jobs.settle(vec![job], outcome).await,
             // The model may have got the message from an earlier program.
-            None => {
-                self.check_readable(place, &step).await?;
-                jobs.settle_sequences(vec![Sequence(place)], outcome).await
-            }
+            None => jobs.settle_sequences(vec![Sequence(place)], outcome).await,
         };
         settled.during(step)?;
         self.state().held.remove(&place);
         Ok(())
-    }
-
-    /// Refuses a message that this device cannot decrypt, because the model cannot have worked on it.
-    async fn check_readable(&self, place: u64, step: &str) -> Result<()> {
-        match self.bus.read_one(self.room()?.as_str(), place).await {
-            Ok(Entry::Message(opened)) => opened.into_message().map(drop).during(step),
-            // A message that was finished before may have been deleted, and finishing it again does no harm.
-            Err(error) if error.code == ErrorCode::OutOfRange => Ok(()),
-            other => other.map(drop).during(step),
-        }
     }
 
     /// Returns unfinished messages. A delivery counts only if the model has seen the message.

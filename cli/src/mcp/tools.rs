@@ -344,10 +344,10 @@ impl Tools {
     }
 
     async fn publish(&self, to: &Subject, envelope: &Envelope, key: Option<String>) -> Result<u64> {
-        let (room, message) = (self.rooms.get(to).await?, vec![Message::new(envelope.to_bytes())]);
+        let message = vec![Message::new(envelope.to_bytes())];
         let published = match key {
-            Some(key) => room.publish_once(&key, message, None).await?,
-            None => room.publish(message, None).await?,
+            Some(key) => self.rooms.publish_once(to, &key, message, None).await?,
+            None => self.rooms.get(to).await?.publish(message, None).await?,
         };
         Ok(published.first.sequence.0)
     }

@@ -1,16 +1,18 @@
-//! The gate's own memory of idempotency keys, on disk.
+//! The gate's own memory of idempotency keys, on disk, for keys that the nodes may forget within a day.
 //!
-//! Nodes remember each key as a producer, and at most 10,000 producers of a user in a room. So they remember a few
-//! thousand keys a day for the whole day, which serves every gate of the device, and the others for a minute or two.
-//! Those are noted here before they are published, with the place of their message afterwards.
+//! A key is noted before its message is published, and the place of the message afterwards. A restore of the cluster
+//! makes all notes void, because it may have lost their messages.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redb::{Database, DatabaseError, Durability, ReadableDatabase, TableDefinition, TableError, TableHandle};
+use redb::{
+    Database, DatabaseError, Durability, ReadableDatabase, TableDefinition, TableError, TableHandle, WriteTransaction,
+};
 use ring::digest::{Context, SHA256};
+use tokio::sync::oneshot;
 use unibus_client::{Ack, ErrorCode, Message};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -20,22 +22,29 @@ use super::writer::Published;
 use crate::exit::{Failure, Result};
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// Keys of a room that nodes remember for a day: so many at once, and one more each time this passes. With two gates
-/// that leaves more than a third of the 10,000 for the other keys.
-const LONG_MAX: u32 = 1_000;
-const LONG_EVERY: Duration = Duration::from_secs(40);
 /// Memory for the pages of the file.
 const CACHE_BYTES: usize = 8 << 20;
 
 /// The file with the keys of the last day.
 #[derive(Clone)]
-pub struct Keys(Arc<Database>);
+pub struct Keys {
+    database: Arc<Database>,
+    /// Notes that wait for the next transaction, so that concurrent requests share its sync.
+    waiting: Arc<Mutex<Vec<Note>>>,
+}
+
+struct Note {
+    key: KeyId,
+    used: Used,
+    written: oneshot::Sender<std::result::Result<(), String>>,
+}
 
 /// A key that was used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Used {
-    /// Sequences of its first and last message; 0 while they are not known to be stored.
+    /// Sequence of its first message; 0 while the messages are not known to be stored.
     pub first: u64,
+    /// Sequence of its last message. Until then 0, or [`SENT_WITH_ID`].
     pub last: u64,
     /// Time at which the first was stored, or else the key noted, milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -43,12 +52,16 @@ pub struct Used {
     pub digest: u64,
 }
 
+/// Marks a key that is being published as a message id, and not as the name of a producer.
+pub const SENT_WITH_ID: u64 = 1;
+
 /// A key of a room, in the file.
 pub type KeyId = u128;
 
-/// The id of a producer's name in a room.
-pub fn key_id(room: RoomId, name: &str) -> KeyId {
-    let hash = sha256(&[&room.0[..], name.as_bytes()].concat());
+/// The id of a key in a room, as long as the room has this `history`.
+pub fn key_id(room: RoomId, history: u64, name: &str) -> KeyId {
+    let history = if history == 0 { Vec::new() } else { history.to_be_bytes().into() };
+    let hash = sha256(&[&room.0[..], &history, name.as_bytes()].concat());
     KeyId::from_be_bytes(*hash.first_chunk().expect("a hash is longer"))
 }
 
@@ -90,8 +103,8 @@ fn table(day: &str) -> TableDefinition<'_, KeyId, (u64, u64, u64, u64)> {
     TableDefinition::new(day)
 }
 
-fn failed(error: impl Into<redb::Error>) -> Failure {
-    let message = format!("the gate cannot use its file of idempotency keys: {}; nothing was stored", error.into());
+fn failed(error: impl std::fmt::Display) -> Failure {
+    let message = format!("the gate cannot use its file of idempotency keys: {error}; nothing was stored");
     Failure::of_code(ErrorCode::Overloaded, message).remedy("free space on the gate's disk")
 }
 
@@ -99,12 +112,12 @@ impl Keys {
     /// Opens the file, or creates it. Fails if another gate has it open.
     pub fn open(path: &Path) -> std::result::Result<Self, DatabaseError> {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
-        Ok(Self(Arc::new(database)))
+        Ok(Self { database: Arc::new(database), waiting: Arc::default() })
     }
 
     /// Looks up a key that was used within the last day.
     pub fn find(&self, key: KeyId, now_ms: u64) -> Result<Option<Used>> {
-        let read = self.0.begin_read().map_err(failed)?;
+        let read = self.database.begin_read().map_err(failed)?;
         for day in [now_ms / DAY_MS, (now_ms / DAY_MS).saturating_sub(1)] {
             let found = match read.open_table(table(&day.to_string())) {
                 Err(TableError::TableDoesNotExist(_)) => None,
@@ -121,47 +134,76 @@ impl Keys {
     /// Notes the use of a key. A use whose message may not be stored yet is on disk when this returns; the place of a
     /// message follows with the next one, as the room has it as well.
     pub async fn note(&self, key: KeyId, used: Used, now_ms: u64) -> Result<()> {
+        let (written, result) = oneshot::channel();
+        self.waiting.lock().push(Note { key, used, written });
         let keys = self.clone();
-        let written = tokio::task::spawn_blocking(move || keys.write(key, used, now_ms / DAY_MS)).await;
-        written.map_err(|error| Failure::local(format!("idempotency keys: {error}")))?.map_err(failed)
+        let writing = tokio::task::spawn_blocking(move || keys.write_waiting(now_ms / DAY_MS));
+        writing.await.map_err(failed)?;
+        result.await.map_err(failed)?.map_err(failed)
     }
 
-    fn write(&self, key: KeyId, used: Used, day: u64) -> std::result::Result<(), redb::Error> {
-        let mut change = self.0.begin_write()?;
-        if used.first > 0 {
-            change.set_durability(Durability::None)?;
+    fn write_waiting(&self, day: u64) {
+        // This waits for the running transaction, while more notes arrive.
+        let change = self.database.begin_write();
+        let notes = std::mem::take(&mut *self.waiting.lock());
+        if notes.is_empty() {
+            return;
         }
-        // A gate that was killed must not read the whole file before it starts.
-        change.set_quick_repair(used.first == 0);
-        let is_over = |name: &str| name.parse::<u64>().is_ok_and(|its| its + 1 < day);
-        let over: Vec<_> = change.list_tables()?.filter(|table| is_over(table.name())).collect();
-        for table in over {
-            change.delete_table(table)?;
-        }
-        change.open_table(table(&day.to_string()))?.insert(key, (used.first, used.last, used.time_ms, used.digest))?;
-        change.commit()?;
-        Ok(())
+        let result = change.map_err(redb::Error::from).and_then(|change| write(change, &notes, day));
+        let result = result.map_err(|error| error.to_string());
+        notes.into_iter().for_each(|note| drop(note.written.send(result.clone())));
     }
 }
 
-/// Limits the keys of a room that nodes remember for a day. It begins with none, so that a gate that starts again and
-/// again does not use up what nodes can remember.
-pub struct LongKeys(Mutex<(Instant, u32)>);
-
-impl Default for LongKeys {
-    fn default() -> Self {
-        Self(Mutex::new((Instant::now(), 0)))
+fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result::Result<(), redb::Error> {
+    let needs_sync = notes.iter().any(|note| note.used.first == 0);
+    if !needs_sync {
+        change.set_durability(Durability::None)?;
     }
+    // A gate that was killed must not read the whole file before it starts.
+    change.set_quick_repair(needs_sync);
+    let is_over = |name: &str| name.parse::<u64>().is_ok_and(|its| its + 1 < day);
+    let over: Vec<_> = change.list_tables()?.filter(|table| is_over(table.name())).collect();
+    for table in over {
+        change.delete_table(table)?;
+    }
+    let mut today = change.open_table(table(&day.to_string()))?;
+    for Note { key, used, .. } in notes {
+        today.insert(key, (used.first, used.last, used.time_ms, used.digest))?;
+    }
+    drop(today);
+    change.commit()?;
+    Ok(())
 }
 
-impl LongKeys {
-    /// Returns whether one more may be remembered for a day, and counts it.
+/// A token bucket for the keys of one room.
+pub struct Allowance {
+    max: u32,
+    every: Duration,
+    /// The time of the last refill, and the keys that are left.
+    state: Mutex<(Instant, u32)>,
+}
+
+impl Allowance {
+    /// Producers that nodes remember for a day. With two gates, a third of a user's 10,000 is left for the others. It
+    /// begins with none, so that a gate that starts again and again does not use up what nodes can remember.
+    pub fn of_long_producers() -> Self {
+        Self { max: 1_000, every: Duration::from_secs(40), state: Mutex::new((Instant::now(), 0)) }
+    }
+
+    /// Message ids that the file remembers too: 100 a second, which is about 1 GB a day.
+    pub fn of_noted_ids() -> Self {
+        Self { max: 10_000, every: Duration::from_millis(10), state: Mutex::new((Instant::now(), 10_000)) }
+    }
+
+    /// Returns whether a key is left, and counts it.
     pub fn takes_one(&self, now: Instant) -> bool {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let (since, left) = &mut *state;
-        let more = (now.saturating_duration_since(*since).as_secs() / LONG_EVERY.as_secs()) as u32;
-        *since += LONG_EVERY * more;
-        *left = left.saturating_add(more).min(LONG_MAX);
+        let more = u32::try_from(now.saturating_duration_since(*since).as_millis() / self.every.as_millis());
+        let more = more.unwrap_or(u32::MAX);
+        *since += self.every * more;
+        *left = left.saturating_add(more).min(self.max);
         let takes = *left > 0;
         *left = left.saturating_sub(1);
         takes
@@ -194,18 +236,18 @@ mod tests {
         let later_ms = NOON_MS + 2 * DAY_MS;
         keys.note(3, used(0, later_ms), later_ms).await.unwrap();
         let tables: Vec<_> =
-            keys.0.begin_read().unwrap().list_tables().unwrap().map(|it| it.name().to_owned()).collect();
+            keys.database.begin_read().unwrap().list_tables().unwrap().map(|it| it.name().to_owned()).collect();
         assert_eq!(tables, [(later_ms / DAY_MS).to_string()]);
     }
 
     #[test]
     fn few_keys_are_left_to_the_nodes_for_a_day() {
-        let (long, begun) = (LongKeys::default(), Instant::now());
+        let (long, begun) = (Allowance::of_long_producers(), Instant::now());
         assert!(!long.takes_one(begun));
-        assert!(long.takes_one(begun + LONG_EVERY * 2) && long.takes_one(begun + LONG_EVERY * 2));
-        assert!(!long.takes_one(begun + LONG_EVERY * 2));
+        assert!(long.takes_one(begun + long.every * 2) && long.takes_one(begun + long.every * 2));
+        assert!(!long.takes_one(begun + long.every * 2));
         let day = begun + Duration::from_secs(24 * 3_600);
-        assert_eq!((0..10_000).filter(|_| long.takes_one(day)).count(), LONG_MAX as usize);
+        assert_eq!((0..10_000).filter(|_| long.takes_one(day)).count(), long.max as usize);
     }
 
     #[test]

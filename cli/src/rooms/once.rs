@@ -1,20 +1,22 @@
 //! Publishing under an idempotency key: messages that are sent again are stored once.
 //!
-//! A key names a producer, whose messages have the numbers 1, 2, ... The room stores each number once for as long as it
-//! remembers the producer, whichever gate of the device sends it. That is a day, or, where keys are many, a minute;
-//! then the gate itself remembers the key for the day.
+//! The key of a single message is its id. The key of several messages names a producer, whose messages have the numbers
+//! 1, 2, ..., and so does any key while the cluster knows no ids. A busy room remembers either only for minutes, so the
+//! gate notes keys in a file for the rest of the day.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use unibus_client::{Ack, ErrorCode, Message, RoomPublisher};
+use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 
-use super::keys::{Keys, Used, digest, key_id};
+use super::keys::{KeyId, Keys, SENT_WITH_ID, Used, digest, key_id};
 use super::room::Room;
 use super::writer::Published;
-use crate::exit::{Failure, Result};
+use crate::exit::{Failure, Happened, Result};
 use crate::session::During;
 use crate::time::now_ms;
 
@@ -23,10 +25,22 @@ const DOUBTED_MS: u64 = 30_000;
 /// The most by which the clocks of the gate and the nodes may differ.
 const CLOCKS_MS: u64 = 10 * 60_000;
 
+/// A key that is in the file.
+struct Noted {
+    used: Used,
+    /// True if the room remembers all message ids since the key was noted.
+    is_within_reach: bool,
+}
+
 impl Room {
     /// Publishes one or more messages that may have been published under this key before; then it returns the earlier
     /// answers.
-    pub async fn publish_once(&self, key: &str, messages: Vec<Message>, ttl: Option<Duration>) -> Result<Published> {
+    pub(super) async fn publish_once(
+        &self,
+        key: &str,
+        messages: Vec<Message>,
+        ttl: Option<Duration>,
+    ) -> Result<Published> {
         let step = format!("publish to {}", self.subject);
         if !self.is_stored {
             let message = format!(
@@ -46,7 +60,7 @@ impl Room {
         }
         let sent = match &self.keys {
             Some(keys) => self.publish_noted(keys, &publisher, key, messages, ttl).await,
-            None => self.send_once(&publisher, key, PRODUCER_LIFETIME, messages).await,
+            None => self.send_once(key, PRODUCER_LIFETIME, messages, ttl).await,
         };
         sent.map_err(|failure| {
             let is_full = failure.code == ErrorCode::QuotaExceeded.as_str();
@@ -58,16 +72,45 @@ impl Room {
 
     async fn send_once(
         &self,
-        publisher: &RoomPublisher,
         key: &str,
         kept: Duration,
         messages: Vec<Message>,
+        ttl: Option<Duration>,
     ) -> Result<Published> {
-        let acks = publisher.send_once(key, kept, messages).await.during(format!("publish to {}", self.subject))?;
-        Ok(Published::of(&acks).expect("there is a message"))
+        let begun = Instant::now();
+        loop {
+            let (writer, is_new) = self.writer(ttl).await?;
+            let error = match writer.send_once(key, kept, messages.clone()).await {
+                Ok(acks) => return Ok(Published::of(&acks).expect("there is a message")),
+                Err(error) => error,
+            };
+            // A publisher that has failed sends nothing more, also if it failed with another request's message.
+            let is_usable = matches!(error.code, ErrorCode::IdReused | ErrorCode::QuotaExceeded);
+            if !is_usable {
+                self.writers.lock().forget(&writer);
+            }
+            if is_usable || is_new || error.outcome != Outcome::None || begun.elapsed() >= self.patience / 2 {
+                return Err(error).during(format!("publish to {}", self.subject));
+            }
+        }
     }
 
-    /// Publishes messages whose key the gate remembers, unless the nodes can do so for the whole day.
+    /// Looks a key up in the file, and returns its place there.
+    async fn find_noted(&self, keys: &Keys, key: &str, now_ms: u64) -> Result<(KeyId, Option<Noted>)> {
+        loop {
+            let history = self.history.load(Ordering::Relaxed);
+            let id = key_id(self.id, history, key);
+            let Some(used) = keys.find(id, now_ms)? else { return Ok((id, None)) };
+            let room = self.bus.room_by_id(self.id).await.during(format!("publish to {}", self.subject))?;
+            if room.history == history {
+                let is_within_reach = now_ms.saturating_sub(used.time_ms) + DOUBTED_MS < room.ids_reach_ms;
+                return Ok((id, Some(Noted { used, is_within_reach })));
+            }
+            self.history.store(room.history, Ordering::Relaxed);
+        }
+    }
+
+    /// Publishes messages whose key the gate remembers as well.
     async fn publish_noted(
         &self,
         keys: &Keys,
@@ -76,47 +119,86 @@ impl Room {
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
-        let (id, begun_ms) = (key_id(self.id, key), now_ms());
+        let step = format!("publish to {}", self.subject);
+        let begun_ms = now_ms();
+        let has_id = messages.len() == 1 && publisher.knows_ids().await.during(&step)?;
         // The hash of a short secret would betray it.
         let digest = if publisher.likes_many() { 0 } else { digest(&messages) };
-        match keys.find(id, begun_ms)? {
-            Some(used) if used.digest != digest => {
-                let step = format!("publish to {}", self.subject);
+        let (id, noted) = self.find_noted(keys, key, begun_ms).await?;
+        match &noted {
+            Some(Noted { used, .. }) if used.digest != digest => {
                 let message = format!(
                     "{step}: the idempotency key was already used for another message; use a new key for each message"
                 );
                 return Err(Failure::of_code(ErrorCode::IdReused, message));
             }
-            Some(used) => {
-                if let Some(published) = used.published() {
+            Some(noted) => {
+                if let Some(published) = self.published_earlier(noted, key, &messages, ttl).await? {
                     return Ok(published);
                 }
-                let is_doubted = begun_ms.saturating_sub(used.time_ms) > DOUBTED_MS;
-                let stored = if is_doubted { self.stored_since(key, used.time_ms).await? } else { Vec::new() };
-                if let Some(published) = Published::of(&stored) {
-                    return match messages.get(stored.len()..) {
-                        None | Some([]) => Ok(published),
-                        // The room does not know the producer any more, so another one publishes the rest.
-                        Some(rest) => {
-                            let key = format!("{key}/{}", stored.len());
-                            let rest = self.publish_rest(key, rest.to_vec(), ttl).await?;
-                            Ok(Published { first: published.first, last: rest.last })
-                        }
-                    };
-                }
             }
-            None if self.long_keys.takes_one(Instant::now()) => {
-                return self.send_once(publisher, key, PRODUCER_LIFETIME, messages).await;
+            None if has_id && self.noted_ids.takes_one(Instant::now()) => {}
+            None if has_id || self.long_producers.takes_one(Instant::now()) => {
+                return self.send_once(key, PRODUCER_LIFETIME, messages, ttl).await;
             }
             None => {}
         }
-        keys.note(id, Used { first: 0, last: 0, time_ms: begun_ms, digest }, begun_ms).await?;
+
+        // A repeated request keeps the time of the first: that one may have stored the message.
+        let time_ms = noted.as_ref().filter(|_| has_id).map_or(begun_ms, |noted| noted.used.time_ms);
+        let begun = Used { first: 0, last: if has_id { SENT_WITH_ID } else { 0 }, time_ms, digest };
+        keys.note(id, begun, begun_ms).await?;
         let kept = PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600));
-        let published = self.send_once(publisher, key, kept, messages).await?;
-        let Published { first, last } = published;
-        let used = Used { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest };
-        keys.note(id, used, begun_ms).await?;
-        Ok(published)
+        let sent = self.send_once(key, kept, messages, ttl).await;
+        match &sent {
+            Ok(Published { first, last }) => {
+                let used = Used { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest };
+                keys.note(id, used, begun_ms).await?;
+            }
+            // A note without a time is void.
+            Err(failure) if has_id && noted.is_none() && failure.happened == Happened::No => {
+                keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await?;
+            }
+            Err(_) => {}
+        }
+        sent
+    }
+
+    /// The answers to messages whose key is in the file, if they are stored and the nodes may have forgotten the key.
+    async fn published_earlier(
+        &self,
+        &Noted { used, is_within_reach }: &Noted,
+        key: &str,
+        messages: &[Message],
+        ttl: Option<Duration>,
+    ) -> Result<Option<Published>> {
+        if let Some(published) = used.published() {
+            return Ok(Some(published));
+        }
+        if used.last == SENT_WITH_ID {
+            return if is_within_reach { Ok(None) } else { Err(self.forgotten()) };
+        }
+        let is_doubted = now_ms().saturating_sub(used.time_ms) > DOUBTED_MS;
+        let stored = if is_doubted { self.stored_since(key, used.time_ms).await? } else { Vec::new() };
+        let Some(published) = Published::of(&stored) else { return Ok(None) };
+        match messages.get(stored.len()..) {
+            None | Some([]) => Ok(Some(published)),
+            // The room does not know the producer any more, so another one publishes the rest.
+            Some(rest) => {
+                let rest = self.publish_rest(format!("{key}/{}", stored.len()), rest.to_vec(), ttl).await?;
+                Ok(Some(Published { first: published.first, last: rest.last }))
+            }
+        }
+    }
+
+    fn forgotten(&self) -> Failure {
+        let message = format!(
+            "publish to {}: the first request with this idempotency key was interrupted, and the room has got so many \
+             keys since that it cannot tell whether that message was stored",
+            self.subject
+        );
+        Failure::of_code(ErrorCode::IdReused, message)
+            .remedy("look for the message in the room, and post it under a new key if it is missing")
     }
 
     fn publish_rest(

@@ -2,20 +2,21 @@
 //! decrypts.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use unibus_client::e2e::Opened;
-use unibus_client::{Error, ErrorCode, Jobs, Reader, Start, Unibus};
+use unibus_client::{Error, ErrorCode, Jobs, Message, Reader, Start, Unibus};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
-use super::keys::{Keys, LongKeys};
+use super::keys::{Allowance, Keys};
 use super::tail::Tail;
-use super::writer::Writers;
-use crate::exit::Result;
+use super::writer::{Published, Writers};
+use crate::exit::{Failure, Result};
 use crate::session::During;
 
 /// Rooms that are kept open; unused ones are closed first.
@@ -59,7 +60,10 @@ pub struct Room {
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's memory of keys; `None` if only nodes remember them.
     pub(super) keys: Option<Keys>,
-    pub(super) long_keys: LongKeys,
+    pub(super) long_producers: Allowance,
+    pub(super) noted_ids: Allowance,
+    /// The room's history when it was last looked up; it changes with a restore of the cluster.
+    pub(super) history: AtomicU64,
     pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
 }
 
@@ -93,6 +97,26 @@ impl Rooms {
         self.get_within(subject, Duration::MAX).await
     }
 
+    /// Like [`Room::publish_once`], for the room that a subject stands for now: the keys of a removed room do not count.
+    pub async fn publish_once(
+        &self,
+        subject: &Subject,
+        key: &str,
+        messages: Vec<Message>,
+        ttl: Option<Duration>,
+    ) -> Result<Published> {
+        let room = self.get(subject).await?;
+        let published = room.publish_once(key, messages.clone(), ttl).await;
+        let is_gone = |failure: &Failure| {
+            matches!(failure.code.parse(), Ok(ErrorCode::RoomClosed | ErrorCode::RoomNotFound | ErrorCode::IdReused))
+        };
+        if !published.as_ref().map_or_else(is_gone, |published| published.first.duplicate) {
+            return published;
+        }
+        let current = self.get_within(subject, Duration::ZERO).await?;
+        if current.id == room.id { published } else { current.publish_once(key, messages, ttl).await }
+    }
+
     async fn get_within(&self, subject: &Subject, lookup_lifetime: Duration) -> Result<Arc<Room>> {
         if let Some(open) = self.open.lock().values_mut().find(|open| open.room.subject == *subject)
             && open.looked_up.elapsed() < lookup_lifetime
@@ -116,7 +140,9 @@ impl Rooms {
             writers: Mutex::default(),
             workers: Mutex::default(),
             keys: self.keys.clone(),
-            long_keys: LongKeys::default(),
+            long_producers: Allowance::of_long_producers(),
+            noted_ids: Allowance::of_noted_ids(),
+            history: AtomicU64::new(found.history),
             tail: tokio::sync::Mutex::default(),
         });
 
@@ -129,6 +155,7 @@ impl Rooms {
         }
         // A room that is already open keeps its state.
         let room = open.remove(&id).map_or(room, |known| known.room);
+        room.history.store(found.history, Ordering::Relaxed);
         let now = Instant::now();
         open.insert(id, Open { room: room.clone(), used: now, looked_up: now });
         Ok(room)

@@ -29,7 +29,7 @@ impl Writers {
         Some(writer)
     }
 
-    fn forget(&mut self, writer: &Arc<RoomPublisher>) {
+    pub(super) fn forget(&mut self, writer: &Arc<RoomPublisher>) {
         self.0.retain(|(_, known)| !Arc::ptr_eq(known, writer));
     }
 }

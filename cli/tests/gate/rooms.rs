@@ -160,6 +160,20 @@ fn bad_requests_are_answered_at_once_and_store_nothing() {
 
 /// Every post is repeated until it is answered, while the gate is killed several times.
 #[test]
+fn the_keys_of_a_removed_room_do_not_count() {
+    let node = Node::start();
+    node.ok("room create ops.log");
+    let gate = Gate::start(&node, "");
+    let post =
+        || gate.send("POST", "/rooms/ops.log", &[("idempotency-key", "k")], b"one").json(200)["duplicate"].clone();
+    assert_eq!([post(), post()], [false, true]);
+
+    node.ok("room remove ops.log --yes && u room create ops.log");
+    assert_eq!([post(), post()], [false, true]);
+    assert_eq!(node.ok("sub ops.log --from earliest --until-end --raw"), "one");
+}
+
+#[test]
 fn a_killed_gate_stores_each_key_once() {
     const POSTS: usize = 1_000;
     let node = Node::start();

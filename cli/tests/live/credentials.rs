@@ -88,6 +88,34 @@ fn a_service_without_a_disk_is_told_about_forward_secret_rooms() {
 }
 
 #[test]
+fn a_shared_consumer_gives_each_job_to_one_of_its_users_and_admins_repair_any() {
+    let node = with_service();
+    ok(&node, "u consumer put jobs.in w && svc consumer put jobs.in own && seq 3 | u pub jobs.in --lines");
+    fails(&node, "svc consumer dead list jobs.in w --owner alice", 4, "--share billing");
+
+    node.ok("consumer put jobs.in w --share billing");
+    assert_eq!(ok(&node, "svc consume jobs.in w --owner alice --count 1 -- cat"), "1\n");
+    assert_eq!(node.ok("consume jobs.in w --until-empty --raw"), "2\n3\n");
+    fails(&node, "svc consumer pause jobs.in w --owner alice", 4, "only alice and the admins");
+
+    assert!(node.ok("consumer list jobs.in --all").contains("billing\town\t"));
+    node.ok("consumer remove jobs.in own --owner billing");
+    assert_eq!(ok(&node, "svc consumer list jobs.in"), "");
+}
+
+#[test]
+fn jobs_from_before_a_membership_are_skipped_without_repeating_later_ones() {
+    let node = Node::start();
+    node.ok("room create jobs.in && seq 2 | u pub jobs.in --lines && u service new billing --room jobs.in");
+    ok(&node, "u pub jobs.in after && svc consumer put jobs.in w --from earliest");
+    assert_eq!(shell(&node, "svc consume jobs.in w --until-empty -- cat").out, "after");
+    assert!(shell(&node, "svc explain jobs.in 1").out.contains("consumer skip jobs.in NAME --before 3"));
+
+    ok(&node, "svc consumer skip jobs.in w --before 3");
+    assert_eq!(ok(&node, "svc consume jobs.in w --until-empty -- cat"), "");
+}
+
+#[test]
 fn service_new_changes_nothing_on_bad_input() {
     let node = Node::start();
     node.ok("room create jobs.in");

@@ -51,7 +51,59 @@ fn workers_of_a_filter_take_turns_between_rooms_and_settle_in_each() {
     node.ok("consumer remove 'jobs.>' w");
     assert_eq!(node.ok("consumer list jobs.d"), "");
     let said = node.shell("u consumer put 'none.>' w");
-    assert!(said.code == Some(1) && said.err.contains("found no room that matches this filter"), "{}", said.err);
+    assert!(said.code == Some(0) && said.err.contains("no room that you may read matches none.> yet"), "{}", said.err);
+}
+
+#[test]
+fn a_later_work_room_keeps_its_jobs_for_every_consumer_of_its_filter() {
+    let node = Node::start();
+    node.ok("consumer put 'jobs.>' billing && u consumer put 'jobs.>' shipping && u consumer pause 'jobs.>' shipping");
+    node.ok("room create jobs.a --retain work");
+    publish(&node, "jobs.a", "1 2 3");
+    assert_eq!(node.ok("consume 'jobs.>' billing --until-empty --raw"), "1\n2\n3\n");
+    assert!(node.ok("explain jobs.a 1 --consumer shipping").contains("the consumer is paused"));
+
+    node.ok("consumer resume 'jobs.>' shipping");
+    assert_eq!(node.ok("consume 'jobs.>' shipping --until-empty --raw"), "1\n2\n3\n");
+    node.ok("consumer remove 'jobs.>' billing && u room create jobs.b");
+    assert!(!node.ok("consumer list jobs.b").contains("billing"));
+}
+
+#[test]
+fn a_waiting_job_is_explained_and_can_be_retried_at_once() {
+    let node = Node::start();
+    node.room("jobs.a", "one");
+    node.ok("consumer put jobs.a w --from earliest --retry 1h");
+    node.shell("u consume jobs.a w --until-empty -- false");
+    assert!(node.ok("explain jobs.a 1 --consumer w").starts_with("waiting: it was returned"));
+    assert_eq!(node.ok("consumer retry jobs.a w --waiting"), "w\t1 message due now\n");
+    assert_eq!(node.ok("consume jobs.a w --until-empty --raw"), "one\n");
+    assert!(node.ok("explain jobs.a 1 --consumer w").starts_with("done: "));
+}
+
+#[test]
+fn a_message_id_is_stored_once_in_every_kind_of_room() {
+    let node = Node::start();
+    for (room, option) in [("shop.plain", "--plaintext"), ("shop.ring", ""), ("shop.letters", "--forward-secret")] {
+        node.ok(&format!("room create {room} {option} && seq 40 | u pub {room} --lines --id run"));
+        let again = node.shell(&format!("seq 80 | u pub {room} --lines --id run --json"));
+        assert!(again.out.contains("\"stored\":40,") && again.out.contains("\"known\":40,"), "{again:?}");
+        node.ok(&format!("sub {room} --from earliest --until-end --raw | cmp - <(seq 80)"));
+    }
+    let other = node.shell("u pub shop.plain other --id run/1");
+    assert!(other.code == Some(1) && other.err.contains("ID_REUSED"), "{other:?}");
+}
+
+#[test]
+fn a_named_producer_refuses_other_input_in_an_encrypted_room() {
+    let node = Node::start();
+    node.ok("room create team.log && seq 5 | u pub team.log --lines --producer y");
+    for input in ["seq 11 13", "seq 11 19"] {
+        let said = node.shell(&format!("{input} | u pub team.log --lines --producer y"));
+        assert!(said.code == Some(1) && said.err.contains("ID_REUSED"), "{said:?}");
+    }
+    node.ok("whoami && seq 3 | u pub team.log --lines --producer y && seq 7 | u pub team.log --lines --producer y");
+    node.ok("sub team.log --from earliest --until-end --raw | cmp - <(seq 7)");
 }
 
 #[test]

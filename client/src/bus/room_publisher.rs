@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use unibus_proto::id::RoomId;
-use unibus_proto::limits::PRODUCER_LIFETIME;
+use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::v1;
 
 use crate::e2e::{AckFuture, Seals};
-use crate::{Ack, Client, Error, ErrorCode, Message, Publisher, PublisherBuilder, ResumePoint, TokioPlatform};
+use crate::{
+    Ack, Client, Error, ErrorCode, Message, MessageId, Publisher, PublisherBuilder, ResumePoint, Seen, TokioPlatform,
+};
 
 /// Attempts to publish while other programs with the same key come between.
 const ATTEMPTS_MAX: usize = 8;
@@ -97,6 +99,100 @@ impl RoomPublisher {
         Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
     }
 
+    /// Checks that a repeated run has the same input: `message` must be the one at position `count`, from 1 to
+    /// [`published_before`](Self::published_before). The nodes cannot compare the messages of an encrypted room, so this
+    /// reads the stored one, and fails with `ID_REUSED` if it differs. One that is deleted or unreadable passes.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher, lines: Vec<String>) -> Result<(), unibus_client::Error> {
+    /// let known = lines.len().min(publisher.published_before() as usize);
+    /// if let Some(last) = lines[..known].last() {
+    ///     publisher.check_earlier(known as u64, &last.clone().into()).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<(), Error> {
+        let (Some(sealer), Some(mut later)) = (self.seals.sealer(), self.published_before().checked_sub(count)) else {
+            return Ok(());
+        };
+        let subject = super::subject(&self.room().subject)?;
+        let producer = self.publisher.producer_id();
+        let is_wanted = |seen: &Seen| {
+            let is_it = seen.producer == producer && later == 0;
+            later = later.saturating_sub(u64::from(seen.producer == producer));
+            is_it
+        };
+        let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(()) };
+        let Some(stored) = self.client.message_at(&subject, seen.sequence).await? else { return Ok(()) };
+        let opened = sealer.fork().open(stored).await?;
+        if opened.refusal.is_some()
+            || (&opened.message.body, &opened.message.headers) == (&message.body, &message.headers)
+        {
+            return Ok(());
+        }
+        let why = format!(
+            "message {count} differs from the one that an earlier run of this producer stored at sequence {}; nothing \
+             was stored; use a new producer name for different input",
+            seen.sequence
+        );
+        Err(Error::new(ErrorCode::IdReused, why))
+    }
+
+    /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
+    /// is then a `duplicate` with the sequence of the first message. In a plaintext room, other content under the same id
+    /// fails with `ID_REUSED`; the nodes cannot compare the messages of an encrypted room.
+    ///
+    /// Cancel safe: a cancelled call may have published the message, and repeating it stores nothing twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = publisher.send_with_id("order-17", "paid").await?;
+    /// let again = publisher.send_with_id("order-17", "paid").await?;
+    /// assert!(again.duplicate && again.sequence == first.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_with_id(&self, id: impl Into<MessageId>, message: impl Into<Message>) -> Result<Ack, Error> {
+        let _running = self.client.core.bus.pending.call().await;
+        self.seals.send_with_id(&self.client, &self.publisher, id.into(), message.into()).await
+    }
+
+    /// Like [`submit`](Self::submit), for messages with [ids](Self::send_with_id).
+    ///
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let orders = vec![("order-17".into(), "paid".into()), ("order-18".into(), "paid".into())];
+    /// futures::future::try_join_all(publisher.submit_with_ids(orders).await?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
+        let _running = self.client.core.bus.pending.call().await;
+        let answers = self.seals.submit_with_ids(&self.client, &self.publisher, messages).await?;
+        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
+    }
+
+    /// Returns whether all nodes know message ids, which they do once the upgrade from an older version is complete.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// if publisher.knows_ids().await? {
+    ///     publisher.send_with_id("order-17", "paid").await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn knows_ids(&self) -> Result<bool, Error> {
+        self.publisher.knows_ids(&self.client).await
+    }
+
     /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.
     ///
     /// See the example of [`RoomPublisher`].
@@ -158,9 +254,12 @@ impl RoomPublisher {
     }
 
     /// Publishes messages that may have been published under this key before, by any program of this device; then it
-    /// returns the earlier answers. Nodes remember the key for the time `kept`, from a minute to a day, and at most
-    /// 10,000 keys of a user in a room. Other messages under the same key are refused, except in encrypted
-    /// rooms, which take one message a key and whose nodes cannot compare it.
+    /// returns the earlier answers. Other messages under the same key are refused, except in encrypted rooms, which take
+    /// one message a key and whose nodes cannot compare it.
+    ///
+    /// The key of a single message is its [id](Self::send_with_id). The key of several messages names a producer, as
+    /// does any key in a cluster that knows no ids yet. Nodes remember a producer for the time `kept`, from a minute to a
+    /// day, and at most 10,000 of a user in a room.
     ///
     /// Other messages of this publisher may be sent at the same time.
     ///
@@ -175,6 +274,13 @@ impl RoomPublisher {
     /// ```
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
         let _running = self.client.core.bus.pending.call().await;
+        if let [message] = &messages[..]
+            && (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len())
+            && self.knows_ids().await?
+        {
+            let id = MessageId::new(key).after(self.client.producer_named(key));
+            return Ok(vec![self.seals.send_with_id(&self.client, &self.publisher, id, message.clone()).await?]);
+        }
         if !self.seals.likes_many() {
             let publisher = self.keyed(key, kept)?.open().await?;
             let mut receipts = Vec::with_capacity(messages.len());

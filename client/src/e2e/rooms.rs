@@ -12,8 +12,10 @@ use unibus_proto::v1;
 
 use super::sealer::{Ahead, Purpose};
 use super::{Refusal, Sealer};
+use crate::raw::publish::Outgoing;
+use crate::raw::publish::unsealed::Series;
 use crate::transport::platform::Platform;
-use crate::{Ack, Error, ErrorCode, Item, Message, Publisher, Received, Situation, TokioPlatform};
+use crate::{Ack, Client, Error, ErrorCode, Item, Message, MessageId, Publisher, Received, Situation, TokioPlatform};
 
 /// The future answer to a message that was sent.
 pub type AckFuture = BoxFuture<'static, Result<Ack, Error>>;
@@ -32,10 +34,19 @@ impl<P: Platform> Seals<P> {
         Self::of_room(sealer, subject, &room).await
     }
 
+    /// For a room that is known to be plaintext.
+    pub fn plaintext() -> Self {
+        Self(None)
+    }
+
     /// Like [`of`](Self::of), for the room that a node has just named for the subject.
     pub(crate) async fn of_room(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Self, Error> {
         let room = sealer.resolve_for(subject, room, Purpose::Publish).await?;
         Ok(Self(room.map(|room| (sealer, room))))
+    }
+
+    pub(crate) fn sealer(&self) -> Option<&Sealer<P>> {
+        self.0.as_ref().map(|(sealer, _)| sealer)
     }
 
     /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
@@ -62,13 +73,45 @@ impl<P: Platform> Seals<P> {
     /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. In
     /// an encrypted room, messages that are submitted after one that has failed fail too.
     pub async fn submit(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        self.submit_in(&publisher.unsealed.series, publisher, messages.into_iter().map(Outgoing::from).collect()).await
+    }
+
+    /// Like [`send`](Self::send), for a message with an id.
+    pub async fn send_with_id(
+        &self,
+        client: &Client<P>,
+        publisher: &Publisher,
+        id: MessageId,
+        message: Message,
+    ) -> Result<Ack, Error> {
+        publisher.require_ids(client).await?;
+        self.submit_in(&Series::default(), publisher, vec![(id, message).into()]).await?.swap_remove(0).await
+    }
+
+    /// Like [`submit`](Self::submit), for messages with ids.
+    pub(crate) async fn submit_with_ids(
+        &self,
+        client: &Client<P>,
+        publisher: &Publisher,
+        messages: Vec<(MessageId, Message)>,
+    ) -> Result<Vec<AckFuture>, Error> {
+        publisher.require_ids(client).await?;
+        self.submit_in(&publisher.unsealed.series, publisher, messages.into_iter().map(Outgoing::from).collect()).await
+    }
+
+    async fn submit_in(
+        &self,
+        series: &Series,
+        publisher: &Publisher,
+        messages: Vec<Outgoing>,
+    ) -> Result<Vec<AckFuture>, Error> {
         if let Some((sealer, room)) = &self.0 {
-            let receipts = sealer.submit(publisher, *room, messages, &publisher.unsealed.series).await?;
+            let receipts = sealer.submit(publisher, *room, messages, series).await?;
             return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
         }
         let mut answers = Vec::with_capacity(messages.len());
         for message in messages {
-            answers.push(publisher.enqueue(message).await?.boxed());
+            answers.push(publisher.enqueue_outgoing(message).await?.boxed());
         }
         Ok(answers)
     }

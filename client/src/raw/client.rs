@@ -18,11 +18,13 @@ use crate::{ClientConfig, ClientEvent, Error};
 /// A failed call is repeated at other nodes with the same ids, until [`ClientConfig::patience`] ends.
 pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) core: Arc<Core<P>>,
+    /// The user whose consumers this handle's calls name; `None`: its own user.
+    pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
 }
 
 impl<P: Platform> Clone for Client<P> {
     fn clone(&self) -> Self {
-        Self { core: self.core.clone() }
+        Self { core: self.core.clone(), consumers_of: self.consumers_of.clone() }
     }
 }
 
@@ -47,7 +49,7 @@ impl<P: Platform> Client<P> {
 
     /// A client that signs in with its first call, so that [`Client::events`] can be watched from the start.
     pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
-        Self { core: Arc::new(Core::new(platform, config, identity)) }
+        Self { core: Arc::new(Core::new(platform, config, identity)), consumers_of: None }
     }
 
     /// A client for another user, through the same nodes. It signs in with its first call.

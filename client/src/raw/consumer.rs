@@ -2,17 +2,20 @@
 //! one of them, and again, to any, until it is acknowledged.
 
 mod fetch;
+mod filter;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use unibus_proto::id::ConsumerName;
+use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
+use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
+pub use self::filter::ConsumerUpdate;
 use crate::raw::subscribe::{Received, Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
@@ -23,6 +26,7 @@ unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest
 unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
 unary!(read list_dead, ConsumerServiceClient, list_dead, v1::ListDeadRequest, v1::ListDeadResponse);
 unary!(remove_consumer, ConsumerServiceClient, remove_consumer, v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
+unary!(read explain_delivery, WorkServiceClient, explain_delivery, v1::ExplainDeliveryRequest, v1::ExplainDeliveryResponse);
 unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
 
 /// A message that a consumer has delivered.
@@ -38,12 +42,15 @@ pub struct Fetched {
 const PARTIAL_LEVEL: u32 = 5;
 /// The feature level from which on a node supports consumers with a key.
 const KEY_LEVEL: u32 = 6;
+/// The feature level of consumers over filters, and of shared ones.
+const WORK_QUEUES_LEVEL: u32 = 9;
 
 /// A consumer of the caller's user. Clones, and other processes, share it.
 pub struct Consumer<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
     room: RoomKey,
-    name: ConsumerName,
+    /// Its name in requests.
+    name: Arc<str>,
     /// The ack wait that the last answer stated.
     ack_wait_ms: Arc<AtomicU64>,
 }
@@ -60,6 +67,22 @@ impl<P: Platform> Clone for Consumer<P> {
 }
 
 impl<P: Platform> Client<P> {
+    /// The same client, whose calls about consumers name those of another user. Admins of a room may do everything with
+    /// them except create them. Users with whom one is [shared](ConsumerUpdate::share_with) may work with it and with its
+    /// dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
+    pub fn with_consumers_of(&self, user: Handle) -> Self {
+        Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
+    }
+
+    /// The user whose consumers this client names, unless that is its own.
+    pub fn consumers_of(&self) -> Option<&Handle> {
+        self.consumers_of.as_deref()
+    }
+
+    fn consumer_name(&self, name: &ConsumerName) -> String {
+        self.consumers_of().map_or_else(|| name.to_string(), |user| format!("{user}/{name}"))
+    }
+
     /// Creates a consumer, or replaces all settings of an existing one. Returns its state, and whether it is new.
     /// [`change_consumer`](Self::change_consumer) keeps the settings that are not given.
     pub async fn put_consumer(
@@ -69,7 +92,7 @@ impl<P: Platform> Client<P> {
         settings: v1::ConsumerSettings,
         start: Start,
     ) -> Result<(v1::Consumer, bool), Error> {
-        let (room, name) = (Some(room.into().wire()), name.to_string());
+        let (room, name) = (Some(room.into().wire()), self.consumer_name(name));
         let (settings, start) = (Some(settings), Some(start.wire()));
         let request = v1::PutConsumerRequest { room, name, settings, start, ..v1::PutConsumerRequest::default() };
         let answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
@@ -114,7 +137,7 @@ impl<P: Platform> Client<P> {
         }
         let request = v1::PutConsumerRequest {
             room: Some(room.wire()),
-            name: name.to_string(),
+            name: self.consumer_name(name),
             settings: Some(named),
             start: Some(start.unwrap_or(Start::Latest).wire()),
             keeps_unset: true,
@@ -158,7 +181,7 @@ impl<P: Platform> Client<P> {
         change: v1::PutConsumerRequest,
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
         self.check_partial_level(name).await?;
-        let (room, name) = (Some(room.wire()), name.to_string());
+        let (room, name) = (Some(room.wire()), self.consumer_name(name));
         let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
         Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
@@ -170,8 +193,69 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         name: &ConsumerName,
     ) -> Result<Vec<v1::DeadMessage>, Error> {
-        let request = v1::ListDeadRequest { room: Some(room.into().wire()), name: name.to_string() };
-        Ok(self.core.list_dead(&self.core.target(Target::Any), request).await?.messages)
+        let room = Some(room.into().wire());
+        let mut request = v1::ListDeadRequest { room, name: self.consumer_name(name), from_sequence: 0 };
+        let mut all = Vec::new();
+        loop {
+            let page = self.core.list_dead(&self.core.target(Target::Any), request.clone()).await?;
+            all.extend(page.messages);
+            if page.next_sequence <= request.from_sequence {
+                return Ok(all);
+            }
+            request.from_sequence = page.next_sequence;
+        }
+    }
+
+    /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns
+    /// its state afterwards. Safe to repeat.
+    pub async fn skip_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        before: Sequence,
+    ) -> Result<v1::Consumer, Error> {
+        let room = room.into();
+        let unchanged = v1::PutConsumerRequest::default;
+        let (mut state, _) = self.change_existing(room.clone(), name, unchanged()).await?;
+        if state.next_sequence < before.0 {
+            let start = Some(Start::Sequence(before).wire());
+            self.change_existing(room.clone(), name, v1::PutConsumerRequest { start, moves: true, ..unchanged() })
+                .await?;
+        }
+        let consumer = self.consumer(room.clone(), name.clone());
+        let first = state.dead_sequences.first().map_or(state.acked_to, |dead| state.acked_to.min(*dead));
+        for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
+            let count = u32::try_from(before.0 - first_sequence).unwrap_or(u32::MAX);
+            let done = Settlement { first_sequence, count, outcome: Outcome::Ack.into(), ..Settlement::default() };
+            consumer.report(vec![done], Vec::new()).await?;
+        }
+        (state, _) = self.change_existing(room, name, unchanged()).await?;
+        Ok(state)
+    }
+
+    /// The state of one message in a consumer, which says why it is not delivered.
+    pub async fn explain_delivery(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        sequence: Sequence,
+    ) -> Result<v1::ExplainDeliveryResponse, Error> {
+        let room = Some(room.into().wire());
+        let request = v1::ExplainDeliveryRequest { room, name: self.consumer_name(name), sequence: sequence.0 };
+        self.core.explain_delivery(&self.core.target(Target::Any), request).await
+    }
+
+    /// Lets other users work with an existing consumer, in place of those who could before. Needs feature level 9.
+    pub async fn share_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        users: &[Handle],
+    ) -> Result<v1::Consumer, Error> {
+        let sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
+        self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "share a consumer").await?;
+        let change = v1::PutConsumerRequest { sharing, ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
     }
 
     /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
@@ -200,7 +284,9 @@ impl<P: Platform> Client<P> {
 
     /// The caller's consumers of a room, by name.
     pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
-        Ok(self.list_consumers(Some(room.into()), false).await?.consumers)
+        let mut found = self.list_consumers(Some(room.into()), self.consumers_of.is_some()).await?.consumers;
+        found.retain(|consumer| self.consumers_of().is_none_or(|user| consumer.user == user.as_str()));
+        Ok(found)
     }
 
     /// The consumers of a room by user and name, or of all rooms the 100 with the most to do. `of_all_users` adds
@@ -225,14 +311,14 @@ impl<P: Platform> Client<P> {
 
     /// Removes a consumer; one that does not exist is no error.
     pub async fn remove_consumer(&self, room: impl Into<RoomKey>, name: &ConsumerName) -> Result<(), Error> {
-        let request = v1::RemoveConsumerRequest { room: Some(room.into().wire()), name: name.to_string() };
+        let request = v1::RemoveConsumerRequest { room: Some(room.into().wire()), name: self.consumer_name(name) };
         self.core.remove_consumer(&self.core.target(Target::Any), request).await.map(drop)
     }
 
     /// A consumer that was created before, to read with. Nothing is sent yet.
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
         let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
-        Consumer { core: self.core.clone(), room: room.into(), name, ack_wait_ms }
+        Consumer { core: self.core.clone(), room: room.into(), name: self.consumer_name(&name).into(), ack_wait_ms }
     }
 }
 
@@ -317,15 +403,27 @@ impl<P: Platform> Consumer<P> {
         self.settle(held, Outcome::Release, delay).await
     }
 
+    /// Ends the pause of those messages in a range that wait for another delivery. Needs feature level 9.
+    pub async fn hasten(&self, range: std::ops::Range<Sequence>) -> Result<(), Error> {
+        let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
+        let due =
+            Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
+        if count == 0 { Ok(()) } else { self.report(vec![due], Vec::new()).await }
+    }
+
     async fn settle(
         &self,
         sequences: impl IntoIterator<Item = Sequence>,
         outcome: Outcome,
         delay: Duration,
     ) -> Result<(), Error> {
-        let settlements = runs(sequences, outcome, delay.as_millis() as u64);
-        for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
-            self.report(some.to_vec(), Vec::new()).await?;
+        let sequences: Vec<_> = sequences.into_iter().collect();
+        // Each dead letter is a row, so one request for all of them would hold up the room's shard.
+        for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
+            let settlements = runs(part.iter().copied(), outcome, delay.as_millis() as u64);
+            for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
+                self.report(some.to_vec(), Vec::new()).await?;
+            }
         }
         Ok(())
     }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use unibus_proto::id::ProducerId;
 use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Delivery, delivery};
 
 use crate::raw::rooms::RoomKey;
 use crate::transport::platform::Platform;
-use crate::{Client, Error};
+use crate::{Client, Error, Item, Received, Start, SubscribeOptions};
 
 /// Entries that are read together.
 const TOGETHER: u64 = 256;
@@ -44,6 +45,18 @@ impl Seen {
 }
 
 impl<P: Platform> Client<P> {
+    /// The message at a place, as the nodes store it; `None` if that entry is no message.
+    pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
+        let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
+        let patience = Some(self.core.config.patience);
+        let options = SubscribeOptions { until_end: true, patience, ..SubscribeOptions::default() };
+        let mut items = self.subscribe(&filter, Start::Sequence(sequence), options).await?;
+        Ok(match items.next().await.transpose()? {
+            Some(Item::Message(message)) if message.sequence == sequence => Some(message),
+            _ => None,
+        })
+    }
+
     /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.
     pub async fn look_back(
         &self,

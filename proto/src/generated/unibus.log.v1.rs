@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -138,6 +138,9 @@ pub mod proposal {
         /// shard: stores more wraps of keyrings. Known from level 8 on.
         #[prost(message, tag = "43")]
         WrapsAdd(super::WrapsAdd),
+        /// shard: creates, changes or removes a consumer over a filter. Known from level 9 on.
+        #[prost(message, tag = "44")]
+        FilterChange(super::FilterChange),
     }
 }
 /// A node of the plan.
@@ -686,6 +689,87 @@ pub struct ConsumerPut {
     /// level 6 on.
     #[prost(string, tag = "9")]
     pub key_header: ::prost::alloc::string::String,
+    /// The users who may work with it too; not set: unchanged. Known from level 9 on.
+    #[prost(message, optional, tag = "10")]
+    pub sharing: ::core::option::Option<super::super::v1::Sharing>,
+}
+/// Creates, changes or removes a consumer over a filter, and the consumers of its name in the rooms that it selects.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilterChange {
+    /// The user, as signed in.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The consumer's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The filter.
+    #[prost(string, tag = "3")]
+    pub filter: ::prost::alloc::string::String,
+    /// The kind of change.
+    #[prost(enumeration = "filter_change::Kind", tag = "4")]
+    pub kind: i32,
+    /// What changes.
+    #[prost(message, optional, tag = "5")]
+    pub change: ::core::option::Option<super::super::v1::ConsumerChange>,
+    /// For a new consumer: the header whose value orders its messages. For an existing one: empty, or the same.
+    #[prost(string, tag = "6")]
+    pub key_header: ::prost::alloc::string::String,
+    /// For a new consumer: rooms that exist already are read from their first message.
+    #[prost(bool, tag = "7")]
+    pub from_earliest: bool,
+    /// For a new consumer: the state and time of creation that it takes over from an older consumer of its name.
+    #[prost(message, optional, tag = "8")]
+    pub model: ::core::option::Option<super::super::v1::FilterConsumer>,
+}
+/// Nested message and enum types in `FilterChange`.
+pub mod filter_change {
+    /// A kind of change.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// Not set.
+        Unspecified = 0,
+        /// Creates the consumer if it does not exist, and changes it.
+        Put = 1,
+        /// Changes only what exists.
+        Change = 2,
+        /// Removes it, and those of its name over narrower filters.
+        Remove = 3,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Put => "KIND_PUT",
+                Self::Change => "KIND_CHANGE",
+                Self::Remove => "KIND_REMOVE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "KIND_PUT" => Some(Self::Put),
+                "KIND_CHANGE" => Some(Self::Change),
+                "KIND_REMOVE" => Some(Self::Remove),
+                _ => None,
+            }
+        }
+    }
 }
 /// Removes a consumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

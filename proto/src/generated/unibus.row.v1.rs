@@ -41,6 +41,9 @@ pub struct GroupRow {
     /// shard: log time of the last recovery or restore from level 8 on; 0 = none.
     #[prost(uint64, tag = "13")]
     pub recovered_ms: u64,
+    /// shard: message ids that its rooms remember.
+    #[prost(uint64, tag = "14")]
+    pub message_ids: u64,
 }
 /// meta: the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -219,6 +222,9 @@ pub struct RoomRow {
     /// Writers use keyrings, if the room is encrypted.
     #[prost(bool, tag = "20")]
     pub keyrings: bool,
+    /// A consumer over a filter has handed out all entries, and is to be put into the index by the next message.
+    #[prost(bool, tag = "21")]
+    pub wakes_consumers: bool,
 }
 /// shard: consecutive entries of a room in one segment, counted together. By room and first sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -295,6 +301,9 @@ pub struct ProducerRow {
     /// Milliseconds for which it is remembered after its last message; 0 = a day.
     #[prost(uint64, tag = "8")]
     pub kept_ms: u64,
+    /// It has sent a message with a known id, whose answer is the sequence of an earlier message.
+    #[prost(bool, tag = "9")]
+    pub has_repeated: bool,
 }
 /// shard: a page of a producer's answers, so that a publish rewrites only some of them.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -321,6 +330,42 @@ pub struct AnswerRun {
     /// Name of the ErrorCode if they were rejected; else empty.
     #[prost(string, tag = "4")]
     pub reject: ::prost::alloc::string::String,
+}
+/// shard: a message id. By room and hash of the id.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageIdRow {
+    /// The message that has the id.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// CRC-32C of the message; not set if it is sealed.
+    #[prost(fixed32, optional, tag = "2")]
+    pub digest: ::core::option::Option<u32>,
+}
+/// shard: up to 64 message ids that arrived one after another. By room and page.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdPageRow {
+    /// Their hashes, 16 bytes each.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hashes: ::prost::bytes::Bytes,
+    /// Log time of the last one.
+    #[prost(uint64, tag = "2")]
+    pub last_ms: u64,
+}
+/// shard: the message ids of a room.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomIdsRow {
+    /// Number of ids. All their pages but the last are full.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// The oldest page.
+    #[prost(uint64, tag = "2")]
+    pub first_page: u64,
+    /// Log time of the newest id that was forgotten; 0 = none.
+    #[prost(uint64, tag = "3")]
+    pub forgotten_ms: u64,
+    /// Log time of the next check for ids to forget.
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
 }
 /// shard: live producers of a user in a room.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -530,6 +575,88 @@ pub struct ConsumerRow {
     /// The header whose value orders the messages; empty if none does.
     #[prost(string, tag = "8")]
     pub key_header: ::prost::alloc::string::String,
+    /// Its dead letters that have rows of their own; not set = none.
+    #[prost(message, optional, tag = "9")]
+    pub dead: ::core::option::Option<ShelfRow>,
+    /// Dead letters that are tried again, and for which `unacked` has no space yet; not set = none.
+    #[prost(message, optional, tag = "10")]
+    pub revived: ::core::option::Option<ShelfRow>,
+    /// True if a filter selects its room, so that the index says when it has work.
+    #[prost(bool, tag = "11")]
+    pub is_indexed: bool,
+    /// The log time under which the index has it; 0 = it is not there.
+    #[prost(uint64, tag = "12")]
+    pub due_ms: u64,
+    /// Other users who may work with it.
+    #[prost(string, repeated, tag = "13")]
+    pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A summary of rows that a consumer has set aside.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShelfRow {
+    /// Number of rows.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// Sequence of the first.
+    #[prost(uint64, tag = "2")]
+    pub first_sequence: u64,
+    /// A sequence above all of them.
+    #[prost(uint64, tag = "3")]
+    pub end_sequence: u64,
+}
+/// shard: an entry that a consumer has set aside. By room, user, name, shelf and sequence.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeadRow {
+    /// Number of its deliveries.
+    #[prost(uint32, tag = "1")]
+    pub deliveries: u32,
+    /// Hash of the value that orders it; 0 = it is in no order.
+    #[prost(fixed64, tag = "2")]
+    pub key: u64,
+    /// Why it failed; empty if its time ran out.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// Log time of the failure.
+    #[prost(uint64, tag = "4")]
+    pub failed_ms: u64,
+}
+/// shard: a consumer over a filter, with the state that a room's consumer begins in. By user, name and filter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilterRow {
+    /// The settings, with the defaults filled in.
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<super::super::v1::ConsumerSettings>,
+    /// The header whose value orders the messages; empty if none does.
+    #[prost(string, tag = "2")]
+    pub key_header: ::prost::alloc::string::String,
+    /// Log time of the creation. Rooms that were created since are read from their first message.
+    #[prost(uint64, tag = "3")]
+    pub created_ms: u64,
+    /// True if older rooms are read from their first message too.
+    #[prost(bool, tag = "4")]
+    pub from_earliest: bool,
+    /// True while nothing is delivered.
+    #[prost(bool, tag = "5")]
+    pub paused: bool,
+    /// Other users who may work with it.
+    #[prost(string, repeated, tag = "6")]
+    pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// shard: a change of a consumer over a filter that has not reached all rooms. By user, name and filter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SweepRow {
+    /// The last room that it has reached (16 bytes); empty = none.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub after_room: ::prost::bytes::Bytes,
+    /// The change of existing consumers.
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<super::super::v1::ConsumerChange>,
+    /// Removes the consumers that were created before this log time; 0 = none.
+    #[prost(uint64, tag = "3")]
+    pub removes_before_ms: u64,
+    /// Gives the consumer also to rooms from which it was removed.
+    #[prost(bool, tag = "4")]
+    pub fills_gaps: bool,
 }
 /// Why an entry failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -537,7 +664,7 @@ pub struct FailureRow {
     /// Its sequence.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
-    /// The reason.
+    /// The reason; empty if it has a row of its own.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// Log time of the report.

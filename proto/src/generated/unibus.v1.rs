@@ -1033,6 +1033,16 @@ pub struct Room {
     /// The room is encrypted, and the nodes keep its keyrings: a member's identity suffices to read it.
     #[prost(bool, tag = "16")]
     pub keyrings: bool,
+    /// The cluster's feature level; 0 from nodes that know no level above 8.
+    #[prost(uint32, tag = "17")]
+    pub feature_level: u32,
+    /// The room remembers every message id of this many milliseconds: a day, or at least two minutes in a busy room.
+    #[prost(uint64, tag = "18")]
+    pub ids_reach_ms: u64,
+    /// Changes when the cluster is restored from a backup or recovered from one node, which may have lost the room's
+    /// newest entries; 0 if that has never happened.
+    #[prost(fixed64, tag = "19")]
+    pub history: u64,
 }
 /// The proof that the actor's device belongs to the actor, checked by nodes and by every reader.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4169,6 +4179,26 @@ pub struct OutgoingMessage {
     /// sealed with the blob's key, also in an encrypted room. Ephemeral rooms accept none (INVALID).
     #[prost(bool, tag = "3")]
     pub part: bool,
+    /// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID). Older nodes ignore this
+    /// field, so set it only if Room.feature_level is 9 or more.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
+}
+/// An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
+/// its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
+/// the same id is refused (ID_REUSED). Room.ids_reach_ms says for how long ids are remembered. Readers do not get ids.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageId {
+    /// 1 to 1,024 bytes. Nodes can read it, also in encrypted rooms.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// Shares the id with other users who set this too. Otherwise each user has ids of their own.
+    #[prost(bool, tag = "2")]
+    pub room_wide: bool,
+    /// A producer that stood for this id before feature level 9 (8 bytes); empty = none. While the room remembers that
+    /// producer, its first stored message has this id too.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub producer_id: ::prost::bytes::Bytes,
 }
 /// A file in a room: the body of a message with the header "unibus-type: blob". Its parts, of 256 KiB each, precede it
 /// on the timeline. Each is sealed by XChaCha20-Poly1305 with `key`; its nonce is `nonce_prefix`, the part's number
@@ -5351,6 +5381,19 @@ pub struct Consumer {
     /// The header that keeps messages in order, as set when it was created; empty if none does.
     #[prost(string, tag = "17")]
     pub key_header: ::prost::alloc::string::String,
+    /// Other users who may work with it.
+    #[prost(string, repeated, tag = "18")]
+    pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Limit on its dead messages; 0 from older nodes, which keep 1,024.
+    #[prost(uint32, tag = "19")]
+    pub dead_max: u32,
+}
+/// The users who may work with a consumer beside its own, in the rooms that they may read.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Sharing {
+    /// Their handles; at most 32.
+    #[prost(string, repeated, tag = "1")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Creates or changes a consumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5388,6 +5431,9 @@ pub struct PutConsumerRequest {
     /// the same. Needs feature level 6; older nodes ignore this field.
     #[prost(string, tag = "10")]
     pub key_header: ::prost::alloc::string::String,
+    /// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
+    #[prost(message, optional, tag = "11")]
+    pub sharing: ::core::option::Option<Sharing>,
 }
 /// The consumer after the request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5409,7 +5455,7 @@ pub struct ListConsumersRequest {
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
     /// Also those of other users: in all rooms for admins of the cluster, for others in the rooms that they administer.
-    /// Earlier versions ignore this field.
+    /// Elsewhere, those that are shared with the caller. Earlier versions ignore this field.
     #[prost(bool, tag = "2")]
     pub of_all_users: bool,
 }
@@ -5435,13 +5481,19 @@ pub struct ListDeadRequest {
     /// The consumer.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// The first sequence to list.
+    #[prost(uint64, tag = "3")]
+    pub from_sequence: u64,
 }
-/// All dead messages: a consumer has at most 1,024.
+/// Up to 1,024 dead messages, of the 100,000 that a consumer may have.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListDeadResponse {
     /// Ascending by sequence.
     #[prost(message, repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<DeadMessage>,
+    /// The `from_sequence` of the next page; 0 if this is the last.
+    #[prost(uint64, tag = "2")]
+    pub next_sequence: u64,
 }
 /// A message that is no longer delivered.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5452,10 +5504,11 @@ pub struct DeadMessage {
     /// Number of its deliveries.
     #[prost(uint32, tag = "2")]
     pub deliveries: u32,
-    /// Why it failed, as its last receiver said; empty if nobody did, or others have failed since.
+    /// Why it failed, as its last receiver said; empty if its time ran out. Below feature level 9, only the newest 128
+    /// reasons are kept.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// Time of that report, milliseconds since the Unix epoch, log time; 0 without a reason.
+    /// Time of the failure, milliseconds since the Unix epoch, log time; 0 without a reason below feature level 9.
     #[prost(uint64, tag = "4")]
     pub failed_ms: u64,
 }
@@ -5527,7 +5580,7 @@ pub struct AckRequest {
     /// 1 to 256 results; none are needed with `fetch_id`.
     #[prost(message, repeated, tag = "3")]
     pub settlements: ::prost::alloc::vec::Vec<Settlement>,
-    /// Why messages among them failed: at most one reason for each. Kept for the newest 128 that are dead.
+    /// Why messages among them failed: at most one reason for each. Kept for those that are dead.
     #[prost(message, repeated, tag = "4")]
     pub reasons: ::prost::alloc::vec::Vec<FailureReason>,
     /// Restarts `ack_wait_ms` for the messages that this fetch still holds. Send it while a slow answer is downloading.
@@ -5593,6 +5646,8 @@ pub mod settlement {
         InProgress = 4,
         /// Not worked on: deliver it again at once, and do not count this delivery.
         Release = 5,
+        /// If it waits for another delivery, deliver it now; otherwise change nothing. Needs feature level 9.
+        Due = 6,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5607,6 +5662,7 @@ pub mod settlement {
                 Self::Term => "OUTCOME_TERM",
                 Self::InProgress => "OUTCOME_IN_PROGRESS",
                 Self::Release => "OUTCOME_RELEASE",
+                Self::Due => "OUTCOME_DUE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5618,6 +5674,7 @@ pub mod settlement {
                 "OUTCOME_TERM" => Some(Self::Term),
                 "OUTCOME_IN_PROGRESS" => Some(Self::InProgress),
                 "OUTCOME_RELEASE" => Some(Self::Release),
+                "OUTCOME_DUE" => Some(Self::Due),
                 _ => None,
             }
         }
@@ -5626,6 +5683,257 @@ pub mod settlement {
 /// Done, on a majority of the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AckResponse {}
+/// A consumer over a filter, with the state that a later room's consumer begins in.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilterConsumer {
+    /// The filter.
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// The name of its consumers.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Its settings, with the defaults filled in.
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<ConsumerSettings>,
+    /// The header that keeps messages in order; empty if none does.
+    #[prost(string, tag = "4")]
+    pub key_header: ::prost::alloc::string::String,
+    /// True while nothing is delivered.
+    #[prost(bool, tag = "5")]
+    pub paused: bool,
+    /// Time of the creation, milliseconds since the Unix epoch, log time. Later rooms are read from their first message.
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    /// Other users who may work with it.
+    #[prost(string, repeated, tag = "7")]
+    pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A change of consumers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerChange {
+    /// Settings that are 0 stay unchanged.
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<ConsumerSettings>,
+    /// Stops the deliveries, or lets them go on; not set: unchanged.
+    #[prost(bool, optional, tag = "2")]
+    pub paused: ::core::option::Option<bool>,
+    /// Not set: unchanged.
+    #[prost(message, optional, tag = "3")]
+    pub sharing: ::core::option::Option<Sharing>,
+}
+/// Changes the caller's consumer over a filter, and the caller's consumers of that name in the rooms that it selects.
+/// They keep their positions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeFilterRequest {
+    /// The filter.
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// The consumer's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The kind of change.
+    #[prost(enumeration = "change_filter_request::Kind", tag = "3")]
+    pub kind: i32,
+    /// What changes.
+    #[prost(message, optional, tag = "4")]
+    pub change: ::core::option::Option<ConsumerChange>,
+    /// As in PutConsumerRequest.
+    #[prost(string, tag = "5")]
+    pub key_header: ::prost::alloc::string::String,
+    /// For a new consumer: rooms that exist already are read from their first message, and not after their newest.
+    #[prost(bool, tag = "6")]
+    pub from_earliest: bool,
+}
+/// Nested message and enum types in `ChangeFilterRequest`.
+pub mod change_filter_request {
+    /// A kind of change.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// Not set.
+        Unspecified = 0,
+        /// Creates the consumer over the filter if it does not exist, and changes it. A new one takes over the settings and
+        /// the time of creation of the oldest consumer of its name in its rooms.
+        Put = 1,
+        /// Like KIND_PUT without a change, for a worker that starts. It does nothing if a consumer of that name has this or a
+        /// wider filter, and fails with CONSUMER_NOT_FOUND if there is none to take over from.
+        Adopt = 2,
+        /// Changes only what exists.
+        Change = 3,
+        /// Removes it, and those of its name over narrower filters.
+        Remove = 4,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Put => "KIND_PUT",
+                Self::Adopt => "KIND_ADOPT",
+                Self::Change => "KIND_CHANGE",
+                Self::Remove => "KIND_REMOVE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "KIND_PUT" => Some(Self::Put),
+                "KIND_ADOPT" => Some(Self::Adopt),
+                "KIND_CHANGE" => Some(Self::Change),
+                "KIND_REMOVE" => Some(Self::Remove),
+                _ => None,
+            }
+        }
+    }
+}
+/// Done.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeFilterResponse {}
+/// Lists consumers over filters.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListFiltersRequest {}
+/// All of the caller's: a user has at most 64.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListFiltersResponse {
+    /// By name and filter.
+    #[prost(message, repeated, tag = "1")]
+    pub consumers: ::prost::alloc::vec::Vec<FilterConsumer>,
+}
+/// Requests rooms with work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindWorkRequest {
+    /// The filter of a consumer, or a narrower one.
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// The consumer's name, or "USER/NAME".
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Longest wait for a room; at most 10 s. With 0, the answer covers everything that was stored before the request.
+    #[prost(uint64, tag = "3")]
+    pub wait_ms: u64,
+}
+/// Up to 32 rooms; none if no room had work in time.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindWorkResponse {
+    /// Their ids (16 bytes each): of those whose work has waited longest.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Requests the state of a message in a consumer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainDeliveryRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// The consumer.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The message.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+}
+/// The state of a message in a consumer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainDeliveryResponse {
+    /// The state.
+    #[prost(enumeration = "explain_delivery_response::State", tag = "1")]
+    pub state: i32,
+    /// Number of its deliveries so far, if it is held, waits or is dead.
+    #[prost(uint32, tag = "2")]
+    pub deliveries: u32,
+    /// Milliseconds since the Unix epoch, log time; 0 = at once.
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
+    /// The message that it waits for.
+    #[prost(uint64, tag = "4")]
+    pub behind_sequence: u64,
+    /// Why it is dead; empty if its time ran out.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    /// The consumer.
+    #[prost(message, optional, tag = "6")]
+    pub consumer: ::core::option::Option<Consumer>,
+}
+/// Nested message and enum types in `ExplainDeliveryResponse`.
+pub mod explain_delivery_response {
+    /// A state.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// Not set.
+        Unspecified = 0,
+        /// The consumer has not reached it yet.
+        New = 1,
+        /// A receiver has it until `due_ms`.
+        Held = 2,
+        /// It waits for another delivery, from `due_ms` on.
+        Waiting = 3,
+        /// It waits for the message `behind_sequence`, which has the same key.
+        BehindKey = 4,
+        /// It is dead.
+        Dead = 5,
+        /// It was acknowledged, or the consumer began after it or was moved past it.
+        Done = 6,
+        /// The room has deleted it.
+        Deleted = 7,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::New => "STATE_NEW",
+                Self::Held => "STATE_HELD",
+                Self::Waiting => "STATE_WAITING",
+                Self::BehindKey => "STATE_BEHIND_KEY",
+                Self::Dead => "STATE_DEAD",
+                Self::Done => "STATE_DONE",
+                Self::Deleted => "STATE_DELETED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "STATE_NEW" => Some(Self::New),
+                "STATE_HELD" => Some(Self::Held),
+                "STATE_WAITING" => Some(Self::Waiting),
+                "STATE_BEHIND_KEY" => Some(Self::BehindKey),
+                "STATE_DEAD" => Some(Self::Dead),
+                "STATE_DONE" => Some(Self::Done),
+                "STATE_DELETED" => Some(Self::Deleted),
+                _ => None,
+            }
+        }
+    }
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod consumer_service_client {
@@ -5642,6 +5950,10 @@ pub mod consumer_service_client {
     /// message is delivered to one of them, and belongs to it until `ack_wait_ms` has passed. A message that is not
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
+    ///
+    /// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
+    /// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
+    /// dead messages.
     #[derive(Debug, Clone)]
     pub struct ConsumerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5761,7 +6073,7 @@ pub mod consumer_service_client {
                 .insert(GrpcMethod::new("unibus.v1.ConsumerService", "ListConsumers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the dead messages of a consumer, with the reasons.
+        /// Returns a page of the dead messages of a consumer, with the reasons.
         pub async fn list_dead(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDeadRequest>,
@@ -5887,7 +6199,7 @@ pub mod consumer_service_server {
             tonic::Response<super::ListConsumersResponse>,
             tonic::Status,
         >;
-        /// Returns the dead messages of a consumer, with the reasons.
+        /// Returns a page of the dead messages of a consumer, with the reasons.
         async fn list_dead(
             &self,
             request: tonic::Request<super::ListDeadRequest>,
@@ -5918,6 +6230,10 @@ pub mod consumer_service_server {
     /// message is delivered to one of them, and belongs to it until `ack_wait_ms` has passed. A message that is not
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
+    ///
+    /// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
+    /// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
+    /// dead messages.
     #[derive(Debug)]
     pub struct ConsumerServiceServer<T> {
         inner: Arc<T>,
@@ -6301,6 +6617,544 @@ pub mod consumer_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.ConsumerService";
     impl<T> tonic::server::NamedService for ConsumerServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod work_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+    ///
+    /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
+    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
+    /// FindWork for rooms, and then uses ConsumerService.Fetch and Ack on each.
+    #[derive(Debug, Clone)]
+    pub struct WorkServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> WorkServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> WorkServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            WorkServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates, changes or removes a consumer over a filter, and returns when all its rooms have the change. A call that
+        /// fails may have reached some rooms. Safe to repeat.
+        pub async fn change_filter(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeFilterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeFilterResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.WorkService/ChangeFilter",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.WorkService", "ChangeFilter"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the caller's consumers over filters.
+        pub async fn list_filters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListFiltersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListFiltersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.WorkService/ListFilters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.WorkService", "ListFilters"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns rooms in which a fetch probably finds a message. Waits if there are none.
+        pub async fn find_work(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindWorkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindWorkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.WorkService/FindWork",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.WorkService", "FindWork"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the state of a message in a consumer.
+        pub async fn explain_delivery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainDeliveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainDeliveryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.WorkService/ExplainDelivery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.WorkService", "ExplainDelivery"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod work_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with WorkServiceServer.
+    #[async_trait]
+    pub trait WorkService: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates, changes or removes a consumer over a filter, and returns when all its rooms have the change. A call that
+        /// fails may have reached some rooms. Safe to repeat.
+        async fn change_filter(
+            &self,
+            request: tonic::Request<super::ChangeFilterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeFilterResponse>,
+            tonic::Status,
+        >;
+        /// Returns the caller's consumers over filters.
+        async fn list_filters(
+            &self,
+            request: tonic::Request<super::ListFiltersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListFiltersResponse>,
+            tonic::Status,
+        >;
+        /// Returns rooms in which a fetch probably finds a message. Waits if there are none.
+        async fn find_work(
+            &self,
+            request: tonic::Request<super::FindWorkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindWorkResponse>,
+            tonic::Status,
+        >;
+        /// Returns the state of a message in a consumer.
+        async fn explain_delivery(
+            &self,
+            request: tonic::Request<super::ExplainDeliveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainDeliveryResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+    ///
+    /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
+    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
+    /// FindWork for rooms, and then uses ConsumerService.Fetch and Ack on each.
+    #[derive(Debug)]
+    pub struct WorkServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> WorkServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for WorkServiceServer<T>
+    where
+        T: WorkService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.WorkService/ChangeFilter" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeFilterSvc<T: WorkService>(pub Arc<T>);
+                    impl<
+                        T: WorkService,
+                    > tonic::server::UnaryService<super::ChangeFilterRequest>
+                    for ChangeFilterSvc<T> {
+                        type Response = super::ChangeFilterResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeFilterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WorkService>::change_filter(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeFilterSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.WorkService/ListFilters" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListFiltersSvc<T: WorkService>(pub Arc<T>);
+                    impl<
+                        T: WorkService,
+                    > tonic::server::UnaryService<super::ListFiltersRequest>
+                    for ListFiltersSvc<T> {
+                        type Response = super::ListFiltersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListFiltersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WorkService>::list_filters(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListFiltersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.WorkService/FindWork" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindWorkSvc<T: WorkService>(pub Arc<T>);
+                    impl<
+                        T: WorkService,
+                    > tonic::server::UnaryService<super::FindWorkRequest>
+                    for FindWorkSvc<T> {
+                        type Response = super::FindWorkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindWorkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WorkService>::find_work(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindWorkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.WorkService/ExplainDelivery" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainDeliverySvc<T: WorkService>(pub Arc<T>);
+                    impl<
+                        T: WorkService,
+                    > tonic::server::UnaryService<super::ExplainDeliveryRequest>
+                    for ExplainDeliverySvc<T> {
+                        type Response = super::ExplainDeliveryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainDeliveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WorkService>::explain_delivery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainDeliverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for WorkServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.WorkService";
+    impl<T> tonic::server::NamedService for WorkServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

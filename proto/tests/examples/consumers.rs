@@ -37,6 +37,20 @@ pub fn commands() -> Vec<Command> {
             reasons: vec![],
             ..Default::default()
         }),
+        Command::FilterChange(log::FilterChange {
+            user: "alice".into(),
+            name: "billing".into(),
+            filter: "jobs.>".into(),
+            kind: log::filter_change::Kind::Put.into(),
+            change: Some(unibus_proto::v1::ConsumerChange {
+                settings: Some(SETTINGS),
+                paused: Some(true),
+                sharing: None,
+            }),
+            key_header: "host".into(),
+            from_earliest: true,
+            model: None,
+        }),
         Command::FeatureLevel(log::FeatureLevel { level: 2 }),
     ]
 }

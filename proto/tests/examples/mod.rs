@@ -307,7 +307,12 @@ pub fn publish_group() -> log::PublishGroup {
         producer_id: producer(),
         opened_ms: AT,
         first_number: 5,
-        messages: vec![OutgoingMessage { headers: headers(), body: Bytes::from_static(b"hello"), part: false }],
+        messages: vec![OutgoingMessage {
+            headers: headers(),
+            body: Bytes::from_static(b"hello"),
+            part: false,
+            id: None,
+        }],
         producers_max: 0,
         kept_ms: 0,
         ttl_ms: 0,

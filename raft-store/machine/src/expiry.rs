@@ -1,12 +1,13 @@
-//! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers,
-//! collects keyrings, and has `retention.rs` check rooms whose entries have become too old.
+//! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers and ids,
+//! collects keyrings, continues sweeps, and has `retention.rs` check rooms whose entries have become too old.
 
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
 
+use crate::consumer::filter;
 use crate::e2e::keyring;
 use crate::key::{Key, ordinal, range_of_kind};
-use crate::publish::producer;
+use crate::publish::{ids, producer};
 use crate::request;
 use crate::room::retention;
 use crate::rows::Rows;
@@ -35,19 +36,24 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
             }
         }
     }
+    ids::tick(step);
+    filter::tick(step);
     retention::tick(step);
     Ok(done())
 }
 
 pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
+    if filter::is_sweeping(rows) {
+        return Some(0);
+    }
     let first = |kind| {
         let (from, to) = range_of_kind(kind);
         let (key, _) = rows.scan(&from, &to, 1).into_iter().next()?;
         match Key::parse(&key)? {
             Key::RequestExpiry(at, _) | Key::ProducerExpiry(at, ..) | Key::RetentionDue(at, _) => Some(at),
-            Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) => Some(at),
+            Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) | Key::IdsDue(at, _) => Some(at),
             _ => None,
         }
     };
-    KINDS.into_iter().chain([ordinal::RETENTION_DUE]).filter_map(first).min()
+    KINDS.into_iter().chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE]).filter_map(first).min()
 }

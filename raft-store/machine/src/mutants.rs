@@ -52,6 +52,18 @@ pub const KEYS_SURVIVE_RESTORE: &str = "keys-survive-restore";
 /// Accepts messages under a keyring that was made for an earlier roster, which a new member cannot open.
 pub const OLD_KEYRING_ACCEPTED: &str = "old-keyring-accepted";
 
+/// Forgets message ids at the next tick.
+pub const IDS_FORGOTTEN_EARLY: &str = "ids-forgotten-early";
+
+/// Gives a new room none of the consumers whose filters select it.
+pub const LATE_ROOM_IGNORED: &str = "late-room-ignored";
+
+/// Leaves a room that has got a message out of the index of rooms with work.
+pub const WORK_NOT_INDEXED: &str = "work-not-indexed";
+
+/// Drops dead letters that are to be tried again.
+pub const REVIVED_DROPPED: &str = "revived-dropped";
+
 /// True if the bug of this name is on.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {

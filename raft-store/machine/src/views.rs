@@ -2,18 +2,17 @@
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_proto::id::{ConsumerName, DeviceId, GroupId, Handle, NodeId, RoomId};
+use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId, RoomId};
 use unibus_proto::log::PlannedNode;
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{
-    AccessRow, AuditRow, ClusterRow, ConsumerRow, DeviceListRow, DeviceRow, DirectoryRow, GroupRow, KeyBackupRow,
-    MemberRow, NodeRow, ProducerRow, RevocationRow, RoomRow, RosterRow, SegmentRow, SubjectRow, UserRow,
+    AccessRow, AuditRow, ClusterRow, DeviceListRow, DeviceRow, DirectoryRow, GroupRow, KeyBackupRow, MemberRow,
+    NodeRow, ProducerRow, RevocationRow, RoomRow, RosterRow, SegmentRow, SubjectRow, UserRow,
 };
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, NodeState};
 
 use crate::apply::Machine;
-use crate::consumer;
 use crate::key::{self, Key, ordinal};
 use crate::meta::node;
 use crate::room::access::{self, RoomAccess, Standing};
@@ -46,16 +45,6 @@ fn handle(name: &str) -> Handle {
     name.parse().expect("keys hold valid handles")
 }
 
-/// A consumer with its user, and its room.
-fn owned((key, row): (Bytes, ConsumerRow)) -> Option<(RoomId, v1::Consumer)> {
-    match Key::parse(&key)? {
-        Key::Consumer(room, user, name) => {
-            Some((room, v1::Consumer { user: user.into(), ..consumer::describe(name, row) }))
-        }
-        _ => None,
-    }
-}
-
 impl<R: Rows> Machine<R> {
     /// The group.
     pub fn group(&self) -> GroupId {
@@ -75,6 +64,13 @@ impl<R: Rows> Machine<R> {
     /// The group's own state: time, counts, open segment.
     pub fn group_row(&self) -> GroupRow {
         rows::get(&self.rows, &Key::Group).unwrap_or_default()
+    }
+
+    /// A number that changes with each restore or recovery of the group; 0 before the first.
+    pub fn history(&self) -> u64 {
+        let row = self.group_row();
+        // Two restores of one backup have the same count, and differ by their time.
+        row.recoveries.wrapping_add(row.recovered_ms.wrapping_shl(16))
     }
 
     /// The cluster, once it is initialised (meta).
@@ -271,58 +267,6 @@ impl<R: Rows> Machine<R> {
     /// A member of a room (shard).
     pub fn member(&self, room: RoomId, user: &Handle) -> Option<MemberRow> {
         rows::get(&self.rows, &Key::Member(room, user.as_str()))
-    }
-
-    /// A user's consumers of a room, by name (shard).
-    pub fn consumers(&self, room: RoomId, user: &Handle) -> Vec<v1::Consumer> {
-        let found = scan::<_, ConsumerRow>(&self.rows, key::range_of_consumers(room, user.as_str()), usize::MAX);
-        let of = |(key, row): (Bytes, ConsumerRow)| match Key::parse(&key)? {
-            Key::Consumer(_, _, name) => Some(consumer::describe(name, row)),
-            _ => None,
-        };
-        found.into_iter().filter_map(of).collect()
-    }
-
-    /// The consumers of all users in a room, by user and name (shard).
-    pub fn consumers_of_all(&self, room: RoomId) -> Vec<v1::Consumer> {
-        let range = key::range_of(&[&[ordinal::CONSUMER], &room.0[..]].concat());
-        scan::<_, ConsumerRow>(&self.rows, range, usize::MAX).into_iter().filter_map(owned).map(|(_, it)| it).collect()
-    }
-
-    /// Consumers of all rooms and users in ascending order of their keys, after the given key, and the key to
-    /// continue after if there are more (shard).
-    pub fn consumer_page(&self, after: Option<&Bytes>, limit: usize) -> (Vec<(RoomId, v1::Consumer)>, Option<Bytes>) {
-        let (first, to) = key::range_of_kind(ordinal::CONSUMER);
-        let from = after.map_or(first, |after| [after, &[0][..]].concat());
-        let found = scan::<_, ConsumerRow>(&self.rows, (from, to), limit);
-        let last = found.last().filter(|_| found.len() == limit).map(|(key, _)| key.clone());
-        (found.into_iter().filter_map(owned).collect(), last)
-    }
-
-    /// The dead entries of a consumer, ascending (shard); `None` if there is no such consumer.
-    pub fn dead_messages(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Vec<v1::DeadMessage>> {
-        rows::get(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str())).map(consumer::dead)
-    }
-
-    /// The header by which a consumer keeps an order, and the next entry that it has not looked at (shard); `None` if
-    /// it keeps none.
-    pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
-        let row: ConsumerRow = rows::get(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))?;
-        let next = row.next_sequence.max(self.room(room)?.floor);
-        (!row.key_header.is_empty()).then_some((row.key_header, next))
-    }
-
-    /// The log time from which a consumer has something to hand out, as the room is now (shard). 0 if it has
-    /// now, `u64::MAX` if only a new entry can change that, `None` if there is no such consumer.
-    pub fn consumer_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
-        self.fetch_ready_ms(room, user, name, 0)
-    }
-
-    /// Like [`consumer_ready_ms`](Self::consumer_ready_ms), for a fetch that may hold entries from an earlier attempt.
-    pub fn fetch_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName, fetch_id: u64) -> Option<u64> {
-        let row = rows::get(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))?;
-        let due_ms = consumer::ready_ms(row, &self.room(room)?, fetch_id, self.log_time());
-        Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 
     /// Members of a room in ascending order of handle, after the given one (shard).

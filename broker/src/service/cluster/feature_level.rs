@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use unibus_machine::{FEATURE_LEVEL, KEYRINGS_LEVEL};
+use unibus_machine::{FEATURE_LEVEL, KEYRINGS_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PRODUCERS_PER_USER_MAX;
@@ -80,6 +80,13 @@ impl<E: Env> Service<E> {
         }
         self.raise_shards().await?;
         Ok(self.shards().feature_level() >= KEYRINGS_LEVEL)
+    }
+
+    /// Fails unless every node knows the work queues of level 9, and enables them in all shards.
+    pub(in crate::service) async fn enable_work_queues(&self, what: &str) -> Outcome<()> {
+        self.raise_level().await;
+        self.needs_level(what, WORK_QUEUES_LEVEL).await?;
+        self.raise_shards().await
     }
 
     /// The limit of producers per user for an entry that opens one; 0 if an older node would not read it.

@@ -204,7 +204,11 @@ impl<E: Env> Service<E> {
 
     /// A room as its members see it.
     pub(in crate::service) fn describe(&self, access: &Access) -> Room {
-        let leader = self.shards().group(access.shard).ok().and_then(|replica| replica.leader());
+        let replica = self.shards().group(access.shard).ok();
+        let leader = replica.and_then(|replica| replica.leader());
+        let now_ms = self.shards().log_time_now(access.shard);
+        let known = replica.map(|it| it.view(|machine| (machine.ids_reach_ms(access.room, now_ms), machine.history())));
+        let (ids_reach_ms, history) = known.unwrap_or_default();
         let row = access.row.clone();
         Room {
             room_id: access.room.to_bytes(),
@@ -223,6 +227,9 @@ impl<E: Env> Service<E> {
             leader: leader.map_or(0, |leader| leader.0),
             until_acked: row.until_acked,
             keyrings: uses_keyrings(&access.row),
+            feature_level: self.shards().feature_level(),
+            ids_reach_ms,
+            history,
         }
     }
 }

@@ -10,7 +10,7 @@ use unibus_machine::StoredDelivery;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
-use unibus_proto::limits::{BATCH_MESSAGES_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
     ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply, HandedOut, proposal::Command,
     reply::Reply,
@@ -18,9 +18,10 @@ use unibus_proto::log::{
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
-    AckRequest, AckResponse, Consumer, Delivery, FetchRequest, FetchResponse, Latest, ListConsumersRequest,
-    ListConsumersResponse, ListDeadRequest, ListDeadResponse, PutConsumerRequest, PutConsumerResponse,
-    RemoveConsumerRequest, RemoveConsumerResponse, RoomRef, Settlement, StoredMessage, delivery, start_from::From,
+    AckRequest, AckResponse, Consumer, Delivery, ExplainDeliveryRequest, ExplainDeliveryResponse, FetchRequest,
+    FetchResponse, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest, ListDeadResponse,
+    PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, RoomRef, Settlement,
+    StoredMessage, delivery, start_from::From,
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
@@ -40,7 +41,7 @@ const KEYS_LEVEL: u32 = 6;
 /// Feature level that introduced fetches with an id.
 const FETCH_IDS_LEVEL: u32 = 7;
 /// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
-const STALENESS_CHECK: Duration = Duration::from_millis(500);
+pub(super) const STALENESS_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
 const CLOCKS_APART: Duration = Duration::from_millis(50);
 /// Consumers examined at a time.
@@ -53,8 +54,28 @@ const SEARCHES: [&str; 2] = ["unibus-ask", "unibus-offer"];
 /// The consumer of a request, in a room that its user may read.
 struct Asked {
     access: Access,
+    /// The caller.
+    actor: Handle,
+    /// The user whose consumer it is.
     user: Handle,
     name: ConsumerName,
+}
+
+/// The things that a caller may do with the consumer of another user.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// Fetch and settle messages: for admins of the room, and for users with whom it is shared.
+    Work,
+    /// Change or remove it: for admins of the room.
+    Repair,
+}
+
+/// Splits "USER/NAME"; a name alone is that of one of the caller's own consumers.
+pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, ConsumerName)> {
+    Ok(match name.split_once('/') {
+        Some((user, name)) => (user.parse()?, name.parse()?),
+        None => (caller.clone(), name.parse()?),
+    })
 }
 
 impl Asked {
@@ -62,22 +83,62 @@ impl Asked {
         let (room_id, user, name) = (self.access.room.to_bytes(), self.user.to_string(), self.name.to_string());
         Some(ConsumerRef { room_id, user, name })
     }
+
+    fn not_found(&self) -> Failure {
+        let has = if self.user == self.actor { "you have".into() } else { format!("{} has", self.user) };
+        let message =
+            format!("consumer {}: {has} no consumer with that name in {}", self.name, self.access.row.subject);
+        Failure::new(ErrorCode::ConsumerNotFound, message)
+    }
 }
 
 impl<E: Env> Service<E> {
-    async fn asked(&self, caller: &Caller, room: Option<&RoomRef>, name: &str) -> Outcome<Asked> {
-        let (user, _) = caller.user()?;
-        let access = self.readable(caller, &Wanted::of(room)?).await?;
-        Ok(Asked { access, user: user.clone(), name: name.parse()? })
+    async fn asked(&self, caller: &Caller, room: Option<&RoomRef>, name: &str, purpose: Use) -> Outcome<Asked> {
+        let (actor, _) = caller.user()?;
+        let wanted = Wanted::of(room)?;
+        let access = self.readable(caller, &wanted).await?;
+        let (user, name) = owner_and_name(actor, name)?;
+        let mut asked = Asked { access, actor: actor.clone(), user, name };
+        if asked.user == *actor {
+            return Ok(asked);
+        }
+        // The sharing may have ended a moment ago.
+        asked.access = self.readable_now(caller, &wanted).await?;
+        self.check_use(&asked, &asked.access, purpose)?;
+        Ok(asked)
+    }
+
+    fn check_use(&self, Asked { actor, user, name, .. }: &Asked, access: &Access, purpose: Use) -> Outcome<()> {
+        if actor == user || access.may.manage {
+            return Ok(());
+        }
+        let shared =
+            self.shards().group(access.shard)?.view(|machine| machine.consumer_shared_with(access.room, user, name));
+        if purpose == Use::Work && shared.is_some_and(|users| users.iter().any(|user| user == actor.as_str())) {
+            return Ok(());
+        }
+        let subject = &access.row.subject;
+        let remedy = match purpose {
+            Use::Work => format!("ask {user} to run: unibusctl consumer put {subject} {name} --share {actor}"),
+            Use::Repair => format!("only {user} and the admins of the room may change or remove it"),
+        };
+        Err(Failure::new(
+            ErrorCode::Forbidden,
+            format!("consumer {name} of {user} in {subject} is not yours; {remedy}"),
+        ))
     }
 
     /// Creates a consumer, or changes it.
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
-        let mut asked = self.asked(caller, request.room.as_ref(), &request.name).await?;
+        let mut asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
         self.needs_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
         asked.access = self.readable_now(caller, &Wanted::Id(asked.access.room)).await?;
-        if request.clears || request.must_exist || request.paused.is_some() {
+        let must_exist = request.must_exist || asked.user != asked.actor;
+        if request.sharing.is_some() {
+            self.enable_work_queues(&format!("consumer {}: sharing", asked.name)).await?;
+        }
+        if request.clears || must_exist || request.paused.is_some() {
             self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), WAITS_LEVEL).await?;
         }
         if !request.key_header.is_empty() {
@@ -94,7 +155,8 @@ impl<E: Env> Service<E> {
             moves: is_partial && request.moves,
             clears: request.clears,
             paused: request.paused,
-            must_exist: request.must_exist,
+            must_exist,
+            sharing: request.sharing,
             key_header: request.key_header,
         };
         match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
@@ -110,7 +172,7 @@ impl<E: Env> Service<E> {
 
     /// Returns true if a partial change can be proposed. Fails if the consumer exists and an older node would change
     /// all of it; returns false if it does not exist, where the difference does not matter.
-    async fn changes_in_part(&self, Asked { access, user, name }: &Asked) -> Outcome<bool> {
+    async fn changes_in_part(&self, Asked { access, user, name, .. }: &Asked) -> Outcome<bool> {
         if self.shards().feature_level() >= WAITS_LEVEL {
             return Ok(true);
         }
@@ -144,7 +206,9 @@ impl<E: Env> Service<E> {
         let (found, others) = replica.view(|machine| {
             let mut consumers = machine.consumers_of_all(access.room);
             let all = consumers.len();
-            consumers.retain(|consumer| sees_all || consumer.user == user.as_str());
+            consumers.retain(|consumer| {
+                sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared(consumer, user)
+            });
             let others = (all - consumers.len()) as u32;
             let row = machine.room(access.room).unwrap_or_default();
             let todo = |consumer| ToDo::of(access.shard, access.room, &row, consumer);
@@ -179,7 +243,7 @@ impl<E: Env> Service<E> {
                             rooms = Some((room, machine.room_access(room, user)));
                         }
                         let Some((_, Some((row, may)))) = &rooms else { continue };
-                        if may.subscribe && (is_own || is_admin || may.manage) {
+                        if may.subscribe && (is_own || is_admin || may.manage || is_shared(&consumer, user)) {
                             busiest.push(ToDo::of(group, room, row, consumer));
                         }
                     }
@@ -225,20 +289,33 @@ impl<E: Env> Service<E> {
         Ok(None)
     }
 
-    /// The dead messages of a consumer, with the reasons.
+    /// A page of the dead messages of a consumer, with the reasons.
     pub async fn list_dead(&self, caller: &Caller, request: ListDeadRequest) -> Outcome<ListDeadResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name).await?;
+        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
         self.shards().barrier(asked.access.shard).await?;
         let replica = self.shards().group(asked.access.shard)?;
-        let found = replica.view(|machine| machine.dead_messages(asked.access.room, &asked.user, &asked.name));
-        let messages = found.ok_or_else(|| {
-            let (name, subject) = (&asked.name, &asked.access.row.subject);
-            Failure::new(
-                ErrorCode::ConsumerNotFound,
-                format!("consumer {name}: you have no consumer with that name in {subject}"),
-            )
-        })?;
-        Ok(ListDeadResponse { messages })
+        let page = DEAD_MAX as usize;
+        let consumer = (&asked.user, &asked.name);
+        let found =
+            replica.view(|machine| machine.dead_page(asked.access.room, consumer, request.from_sequence, page + 1));
+        let mut messages = found.ok_or_else(|| asked.not_found())?;
+        let next_sequence = messages.get(page).map_or(0, |next| next.sequence);
+        messages.truncate(page);
+        Ok(ListDeadResponse { messages, next_sequence })
+    }
+
+    /// The state of a message in a consumer.
+    pub async fn explain_delivery(
+        &self,
+        caller: &Caller,
+        request: ExplainDeliveryRequest,
+    ) -> Outcome<ExplainDeliveryResponse> {
+        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
+        self.shards().barrier(asked.access.shard).await?;
+        let replica = self.shards().group(asked.access.shard)?;
+        let consumer = (&asked.user, &asked.name);
+        let found = replica.view(|machine| machine.explain_delivery(asked.access.room, consumer, request.sequence));
+        found.ok_or_else(|| asked.not_found())
     }
 
     /// Deletes a consumer.
@@ -247,7 +324,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: RemoveConsumerRequest,
     ) -> Outcome<RemoveConsumerResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name).await?;
+        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
         let remove = ConsumerRemove { consumer: asked.reference() };
         self.shards().propose(asked.access.shard, Command::ConsumerRemove(remove)).await?;
         Ok(RemoveConsumerResponse {})
@@ -265,7 +342,7 @@ impl<E: Env> Service<E> {
             );
             return Err(Failure::invalid(why));
         }
-        let asked = self.asked(caller, room.as_ref(), &name).await?;
+        let asked = self.asked(caller, room.as_ref(), &name, Use::Work).await?;
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         if wait_ms == 0 {
             // A caller that does not wait gets everything committed before its request.
@@ -298,7 +375,10 @@ impl<E: Env> Service<E> {
 
     /// Settles messages that were handed out.
     pub async fn ack(&self, caller: &Caller, request: AckRequest) -> Outcome<AckResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name).await?;
+        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
+        if request.settlements.iter().any(|settlement| settlement.outcome() == Became::Due) {
+            self.enable_work_queues(&format!("consumer {}: ending the pause before a retry", asked.name)).await?;
+        }
         self.tell_consumer(&asked, request).await?;
         Ok(AckResponse {})
     }
@@ -324,7 +404,7 @@ impl<E: Env> Service<E> {
     /// Waits until there is something to hand out; returns false when the time is up first.
     async fn until_ready(
         &self,
-        Asked { access, user, name }: &Asked,
+        Asked { access, user, name, .. }: &Asked,
         fetch_id: u64,
         ends: InstantOf<E>,
     ) -> Outcome<bool> {
@@ -366,7 +446,8 @@ impl<E: Env> Service<E> {
         }
         // The entries may lie behind a removal that this node has applied since.
         let wanted = Wanted::Id(asked.access.room);
-        let access = self.readable_here(&asked.user, &wanted).ok_or_else(|| self.gone(&asked.user, &wanted))?;
+        let access = self.readable_here(&asked.actor, &wanted).ok_or_else(|| self.gone(&asked.actor, &wanted))?;
+        self.check_use(asked, &access, Use::Work)?;
         let mut batch = DeliveryBatch::new(access.room.to_bytes(), access.row.subject.into());
         if !deliveries.is_empty() {
             batch.push(chunk.finish());
@@ -423,6 +504,10 @@ impl ToDo {
     pub fn count(&self) -> u64 {
         self.consumer.undelivered + u64::from(self.consumer.unacked) + u64::from(self.consumer.dead)
     }
+}
+
+fn is_shared(consumer: &Consumer, user: &Handle) -> bool {
+    consumer.shared_with.iter().any(|with| with == user.as_str())
 }
 
 fn settlement(first_sequence: u64, count: u32, outcome: Became) -> Settlement {

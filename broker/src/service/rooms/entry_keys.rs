@@ -39,7 +39,10 @@ impl<E: Env> Service<E> {
 /// A hash of the value that a message has for a header; 0 if it has none, or the entry holds no work.
 fn key_hash(stored: &StoredDelivery, header: &str) -> Outcome<u64> {
     let message = work_in(stored)?;
-    let value = message.iter().flat_map(|message| &message.headers).find(|found| found.name == header);
+    let headers = || message.iter().flat_map(|message| &message.headers);
+    // The gate, like HTTP/2, writes the names of headers in lower case.
+    let similar = || headers().find(|found| found.name.eq_ignore_ascii_case(header));
+    let value = headers().find(|found| found.name == header).or_else(similar);
     Ok(value.map_or(0, |found| {
         let hash = sha256(found.value.as_bytes());
         u64::from_le_bytes(*hash.first_chunk().expect("32 bytes")).max(1)

@@ -1,14 +1,15 @@
 //! Publishes messages, and reads ranges of a timeline.
 
 use std::future::Future;
+use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
-use unibus_machine::StoredDelivery;
+use unibus_machine::{IDS_LEVEL, StoredDelivery};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
-use unibus_proto::limits::{PAGE_BYTES_MAX, PRODUCER_QUESTION};
+use unibus_proto::limits::{MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX};
 use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::RoomRow;
@@ -24,6 +25,8 @@ use crate::spans::{Spans, TARGET};
 
 /// Feature level that introduced messages with a time to live.
 const TTL_LEVEL: u32 = 6;
+/// Pause for a room that is full of message ids: the interval of the ticks that forget them.
+const IDS_RETRY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
     /// Stores messages; returns when they are fsynced on a majority. Messages of an ephemeral room are sent instead.
@@ -62,6 +65,9 @@ impl<E: Env> Service<E> {
         let access = self.publishable(caller, room).await?;
         if request.ttl_ms > 0 {
             self.needs_level("messages with a time to live", TTL_LEVEL).await?;
+        }
+        if request.messages.iter().any(|message| message.id.is_some()) {
+            self.admit_ids(&access).await?;
         }
         if Self::is_ephemeral(&access) {
             if request.ttl_ms > 0 {
@@ -116,6 +122,25 @@ impl<E: Env> Service<E> {
             })
         };
         Ok(stored.right_future())
+    }
+
+    /// Checks that a room can remember more message ids.
+    async fn admit_ids(&self, access: &Access) -> Outcome<()> {
+        let subject = &access.row.subject;
+        if Self::is_ephemeral(access) {
+            let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
+            return Err(Failure::invalid(message));
+        }
+        self.needs_level("messages with an id", IDS_LEVEL).await?;
+        if self.shards().group(access.shard)?.view(|machine| machine.takes_ids(access.room)) {
+            return Ok(());
+        }
+        let message = format!(
+            "publish: {subject} has got {ROOM_IDS_MAX} message ids within {} s, the most that it can remember; lower \
+             the rate, or publish without ids",
+            MESSAGE_ID_LIFETIME_MIN.as_secs()
+        );
+        Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_RETRY))
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {

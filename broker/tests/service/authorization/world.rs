@@ -144,7 +144,7 @@ impl World {
             "GrantService" => grant_request(method, Self::handle(caller, object)),
             "RoomService" => self.room_request(method, caller, object).await,
             "MessageService" => self.message_request(method, caller, object),
-            "ConsumerService" => self.consumer_request(method, caller, object).await,
+            "ConsumerService" | "WorkService" => self.consumer_request(method, caller, object).await,
             "ClusterService" | "BackupService" => cluster_request(method),
             "EnrollmentService" => enrollment_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
@@ -241,16 +241,24 @@ impl World {
     async fn consumer_request(&self, method: &str, caller: &str, object: &str) -> Vec<u8> {
         let (room, name) = (Some(by_subject(&self.room(object).subject)), String::from("jobs"));
         let put = PutConsumerRequest { room: room.clone(), name: name.clone(), ..PutConsumerRequest::default() };
-        if let Some(user) = self.callers.get(caller).filter(|_| method != "PutConsumer") {
+        let kind = change_filter_request::Kind::Put.into();
+        let filter = ChangeFilterRequest { filter: "none.>".into(), name: name.clone(), kind, ..Default::default() };
+        if let Some(user) = self.callers.get(caller).filter(|_| method == "FindWork") {
+            self.cluster.service(1).change_filter(&user.caller, filter.clone()).await.ok();
+        } else if let Some(user) = self.callers.get(caller).filter(|_| method != "PutConsumer") {
             // The caller must be refused, and not a consumer that does not exist.
             self.cluster.service(1).put_consumer(&user.caller, put.clone()).await.ok();
         }
         match method {
             "PutConsumer" => put.encode_to_vec(),
             "ListConsumers" => ListConsumersRequest { room, of_all_users: false }.encode_to_vec(),
-            "ListDead" => ListDeadRequest { room, name }.encode_to_vec(),
+            "ListDead" => ListDeadRequest { room, name, from_sequence: 0 }.encode_to_vec(),
             "RemoveConsumer" => RemoveConsumerRequest { room, name }.encode_to_vec(),
             "Fetch" => FetchRequest { room, name, count_max: 1, wait_ms: 0, ..Default::default() }.encode_to_vec(),
+            "ExplainDelivery" => ExplainDeliveryRequest { room, name, sequence: 1 }.encode_to_vec(),
+            "ListFilters" => Vec::new(),
+            "ChangeFilter" => filter.encode_to_vec(),
+            "FindWork" => FindWorkRequest { filter: filter.filter, name, wait_ms: 0 }.encode_to_vec(),
             "Ack" => AckRequest { room, name, ..AckRequest::default() }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }

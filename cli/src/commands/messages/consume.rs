@@ -13,11 +13,10 @@ use unibus_client::e2e::Refusal;
 use unibus_client::{FailedJob, FileReader, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
-use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-use super::consumer::{find, stored_rooms};
+use super::consumer::{check_rooms, find, of_owner, stored_rooms};
 use super::program::environment::Environment;
 use super::program::relay::Relays;
 use super::program::{self, Input, NotStarted, Outputs, Program};
@@ -40,12 +39,16 @@ const LAST_CHANCE: Duration = Duration::from_secs(1);
 /// The result of one job.
 type Handled = std::result::Result<(), JobError>;
 
+/// Messages that wait for a key from which on a consumer delivers no new ones.
+const BLOCKING: usize = 1_024;
+
 /// Runs `consume`.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
     let (client, waits) = Waits::open(global, out)?;
+    let client = of_owner(client, args.owner.as_ref());
     match args.rooms.as_subject() {
         Some(subject) => drop(find(&client, &subject, &args.name).await?),
-        None => drop(stored_rooms(&client, &args.rooms).await?),
+        None => check_rooms(&client, &args.rooms).await?,
     }
     let bus = bus(client)?;
     let work = Arc::new(Work {
@@ -339,6 +342,12 @@ impl Work {
         if !self.tally.lock().unopened.insert((message.room_id, *sequence)) {
             return;
         }
+        if self.tally.lock().unopened.iter().filter(|(room, _)| *room == message.room_id).count() == BLOCKING {
+            self.out.talk(format!(
+                "warning: {BLOCKING} messages of {subject} cannot be decrypted, and the consumer delivers no new ones while \
+                 that many wait. For the reason and the remedy, run: unibusctl explain {subject} {sequence}"
+            ));
+        }
         // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
         let has_line = self.command.is_empty() || self.out.json;
         let is_ending = self.stop.is_wanted() || self.aborted.initialized();
@@ -376,10 +385,11 @@ impl Work {
             true => {
                 format!("set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}")
             }
-            false if deliveries >= deliveries_max => format!(
+            false if deliveries >= deliveries_max => {
                 "the message will be delivered again instead of becoming a dead letter, because the consumer already \
-                 has the maximum of {DEAD_MAX} dead letters"
-            ),
+                 has the maximum number of dead letters"
+                    .into()
+            }
             false => "comes again".into(),
         };
         let delivery = ordinal(*deliveries);

@@ -1,20 +1,24 @@
 //! `consumer`.
 
 mod dead;
+mod explain;
 mod mover;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
-use unibus_client::{Client, Start};
+use unibus_client::{Client, ConsumerUpdate, Start};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::ConsumerName;
+use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Consumer, ConsumerSettings};
+use unibus_proto::v1::{Consumer, ConsumerSettings, FilterConsumer, PutConsumerResponse};
 
+pub use self::explain::explain;
 use super::range::start_at;
-use crate::args::{ConsumerCommand, ConsumerPutArgs, Global};
+use crate::args::{ConsumerArgs, ConsumerCommand, ConsumerPutArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, thousands};
 use crate::parse::StartAt;
@@ -22,14 +26,23 @@ use crate::place::{self, Place};
 use crate::session::{During, Session};
 use crate::time::{human, now_ms, rfc3339};
 
+/// Rooms of a filter that are asked for their consumers at a time.
+const LOOKUPS_AT_ONCE: usize = 32;
+
 /// Runs a command of `consumer`.
-pub async fn run(command: &ConsumerCommand, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
-    match command {
+pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()> {
+    let client = of_owner(Session::open(global, out)?.client, args.owner.as_ref());
+    match &args.command {
         ConsumerCommand::Put(args) => put_all(&client, args, out).await,
-        ConsumerCommand::List { rooms } => list(&client, rooms, out).await,
-        ConsumerCommand::Retry { rooms, name, sequences } => dead::retry(&client, rooms, name, sequences, out).await,
+        ConsumerCommand::List { rooms, all } => list(&client, rooms, *all, out).await,
+        ConsumerCommand::Retry { rooms, name, sequences, waiting: true } => {
+            dead::hasten(&client, rooms, name, sequences, out).await
+        }
+        ConsumerCommand::Retry { rooms, name, sequences, .. } => {
+            dead::retry(&client, rooms, name, sequences, out).await
+        }
         ConsumerCommand::Reset { rooms, name, to } => reset(&client, rooms, name, *to, out).await,
+        ConsumerCommand::Skip { subject, name, before } => skip(&client, subject, name, *before, out).await,
         ConsumerCommand::Pause { rooms, name } => pause(&client, rooms, name, true, out).await,
         ConsumerCommand::Resume { rooms, name } => pause(&client, rooms, name, false, out).await,
         ConsumerCommand::Dead(command) => dead::run(&client, command, out).await,
@@ -39,12 +52,13 @@ pub async fn run(command: &ConsumerCommand, global: &Global, out: Output) -> Res
 
 /// Removes a consumer. One that does not exist is no failure, so that scripts can repeat the command.
 async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
-    let mut existed = false;
-    for subject in &subjects(client, rooms).await? {
-        let step = format!("remove consumer {name} of {subject}");
-        existed =
-            existed || client.consumers(subject).await.during(&step)?.iter().any(|known| known.name == name.as_str());
-        client.remove_consumer(subject, name).await.during(step)?;
+    let subjects = subjects(client, rooms).await?;
+    let existed = has_filter(client, rooms, name).await? || !in_rooms(client, subjects.clone(), name).await?.is_empty();
+    let is_done = for_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
+    if !is_done.during(format!("remove consumer {name} of {rooms}"))? {
+        for subject in &subjects {
+            client.remove_consumer(subject, name).await.during(format!("remove consumer {name} of {subject}"))?;
+        }
     }
 
     let value = || json!({ "name": name.as_str(), "existed": existed });
@@ -57,11 +71,55 @@ async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out
     Ok(())
 }
 
+/// The client for the consumers of `owner`, or for its own.
+pub fn of_owner(client: Client, owner: Option<&Handle>) -> Client {
+    owner.map_or_else(|| client.clone(), |owner| client.with_consumers_of(owner.clone()))
+}
+
+/// The option that a suggested command needs to name the same consumer.
+fn owner_flag(client: &Client) -> String {
+    client.consumers_of().map_or_else(String::new, |owner| format!(" --owner {owner}"))
+}
+
+/// Returns whether the cluster has made a change for a whole filter. If it is too old for that, or the consumer is that of
+/// another user, the caller changes each room.
+async fn for_filter(
+    client: &Client,
+    rooms: &SubjectFilter,
+    change: impl Future<Output = std::result::Result<(), unibus_client::Error>>,
+) -> std::result::Result<bool, unibus_client::Error> {
+    if rooms.as_subject().is_some() || client.consumers_of().is_some() {
+        return Ok(false);
+    }
+    match change.await {
+        Err(error) if error.code == ErrorCode::VersionSkew => Ok(false),
+        changed => changed.map(|()| true),
+    }
+}
+
+/// The caller's consumers over a filter that `rooms` covers or is covered by.
+async fn over_filters(client: &Client, rooms: &SubjectFilter) -> Result<Vec<FilterConsumer>> {
+    if client.consumers_of().is_some() {
+        return Ok(Vec::new());
+    }
+    let mut found = client.filter_consumers().await.during("list the consumers over filters")?;
+    found.retain(|found| found.filter.parse().is_ok_and(|filter| rooms.covers(&filter) || filter.covers(rooms)));
+    Ok(found)
+}
+
+/// Returns whether the caller has a consumer of this name over a filter that `rooms` covers.
+async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<bool> {
+    let is_meant =
+        |found: &FilterConsumer| found.name == name.as_str() && found.filter.parse().is_ok_and(|it| rooms.covers(&it));
+    Ok(rooms.as_subject().is_none() && over_filters(client, rooms).await?.iter().any(is_meant))
+}
+
 /// The room that a filter names, or those that it selects.
 async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subject>> {
     match rooms.as_subject() {
         Some(subject) => Ok(vec![subject]),
-        None => stored_rooms(client, rooms).await,
+        None if over_filters(client, rooms).await?.is_empty() => stored_rooms(client, rooms).await,
+        None => matching_rooms(client, rooms).await,
     }
 }
 
@@ -71,18 +129,23 @@ async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerNa
     if rooms.as_subject().is_some() {
         return Ok(found);
     }
-    let mut with = Vec::new();
-    for subject in found {
-        if consumers(client, &subject).await?.iter().any(|consumer| consumer.name == name.as_str()) {
-            with.push(subject);
-        }
-    }
-    if with.is_empty() {
+    let with: Vec<_> = in_rooms(client, found, name).await?.into_iter().map(|(subject, _)| subject).collect();
+    if with.is_empty() && !has_filter(client, rooms, name).await? {
         let message = format!("consumer {name}: you have no consumer with that name in any room that matches {rooms}");
         let remedy = format!("unibusctl consumer put '{rooms}' {name} --from earliest");
         return Err(Failure::of_code(ErrorCode::ConsumerNotFound, message).remedy(remedy));
     }
     Ok(with)
+}
+
+/// The consumer of this name in each of the rooms that has one, with the room.
+async fn in_rooms(client: &Client, subjects: Vec<Subject>, name: &ConsumerName) -> Result<Vec<(Subject, Consumer)>> {
+    let look_up = async |subject: Subject| {
+        let found = consumers(client, &subject).await?.into_iter().find(|consumer| consumer.name == name.as_str());
+        Ok::<_, Failure>(found.map(|consumer| (subject, consumer)))
+    };
+    let found: Vec<_> = stream::iter(subjects).map(look_up).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
 }
 
 async fn consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> {
@@ -103,22 +166,55 @@ fn own_sequences(sequence: u64, rooms: &SubjectFilter) -> Failure {
 
 /// Creates or changes the consumer of a room, or of each room that a filter selects.
 async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result<()> {
+    check_key(args.key.as_deref().unwrap_or_default(), out);
     if let Some(subject) = args.rooms.as_subject() {
         return put(client, args, &subject, out).await;
     }
-    let rooms = stored_rooms(client, &args.rooms).await?;
-    for subject in &rooms {
-        put(client, args, subject, out).await?;
+    let ConsumerPutArgs { rooms, name, .. } = args;
+    let known = in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    let known: BTreeSet<Subject> = known.into_iter().map(|(subject, _)| subject).collect();
+    let update = ConsumerUpdate::default().settings(settings(args)).key(args.key.as_deref().unwrap_or_default());
+    let update = update.earliest(args.from == Some(StartAt::Earliest));
+    let update = if let Some(users) = sharing(args) { update.share_with(users) } else { update };
+    let is_put = for_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
+    let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
+
+    let subjects = if is_put { matching_rooms(client, rooms).await? } else { stored_rooms(client, rooms).await? };
+    if is_put && !matches!(args.from, Some(StartAt::Sequence(_))) {
+        for (subject, consumer) in in_rooms(client, subjects.clone(), name).await? {
+            let created = !known.contains(&subject);
+            report_put(
+                args,
+                &subject,
+                &PutConsumerResponse { consumer: Some(consumer), created, moved_from: None },
+                out,
+            )?;
+        }
+    } else {
+        for subject in &subjects {
+            put(client, args, subject, out).await?;
+        }
     }
-    out.hint(format!("next: unibusctl consume '{}' {}", args.rooms, args.name));
+    if subjects.is_empty() {
+        out.talk(format!("warning: no room that you may read matches {rooms} yet"));
+    }
+    if is_put {
+        out.hint(format!("rooms that match {rooms} later get the consumer too, from their first message"));
+    }
+    out.hint(format!("next: unibusctl consume '{rooms}' {name}{}", owner_flag(client)));
     Ok(())
 }
 
-/// The rooms that a filter selects and that store messages; at least one.
-pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
+/// The rooms that a filter selects and that store messages.
+async fn matching_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
     let rooms = client.list_rooms(Some(filter)).await.during(format!("list the rooms of {filter}"))?;
     let stored = rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist));
-    let stored: Vec<Subject> = stored.filter_map(|room| room.subject.parse().ok()).collect();
+    Ok(stored.filter_map(|room| room.subject.parse().ok()).collect())
+}
+
+/// Like [`matching_rooms`], but at least one.
+pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
+    let stored = matching_rooms(client, filter).await?;
     if stored.is_empty() {
         let why = format!(
             "{filter}: found no room that matches this filter and stores messages; a consumer needs at least one such \
@@ -129,26 +225,49 @@ pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec
     Ok(stored)
 }
 
-async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Output) -> Result<()> {
-    let (name, is_one) = (&args.name, args.rooms.as_subject().is_some());
+fn settings(args: &ConsumerPutArgs) -> ConsumerSettings {
     let ms = |duration: Option<Duration>| duration.map_or(0, |duration| duration.as_millis() as u64);
-    let settings = ConsumerSettings {
+    ConsumerSettings {
         ack_wait_ms: ms(args.ack_wait),
         deliveries_max: args.deliveries_max.unwrap_or(0),
         unacked_max: args.unacked_max.unwrap_or(0),
         retry_ms: ms(args.retry),
-    };
+    }
+}
+
+/// The users who are to share the consumer; `None` if that does not change.
+fn sharing(args: &ConsumerPutArgs) -> Option<&[Handle]> {
+    args.share.as_deref().or(args.unshare.then_some(&[]))
+}
+
+async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Output) -> Result<()> {
+    let name = &args.name;
+    let settings = settings(args);
     // `earliest` and `latest` only apply to a new consumer: scripts that create one at each start do not repeat work.
     let moves = matches!(args.from, Some(StartAt::Sequence(_)));
     let key = args.key.as_deref().unwrap_or_default();
-    check_key(client, subject, name, key).await?;
     let put = client.change_ordered_consumer(subject, name, key, settings, args.from.map(start_at), moves).await;
-    let (consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
+    let (mut consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
+    if let Some(users) = sharing(args) {
+        let shared = client.share_consumer(subject, name, users).await;
+        consumer = shared.during(format!("share consumer {name} of {subject}")).map_err(Failure::partly)?;
+    }
+    report_put(args, subject, &PutConsumerResponse { consumer: Some(consumer), ..answer }, out)?;
+    if args.rooms.as_subject().is_some() {
+        out.hint(format!("next: unibusctl consume {subject} {name}{}", owner_flag(client)));
+    }
+    Ok(())
+}
+
+fn report_put(args: &ConsumerPutArgs, subject: &Subject, answer: &PutConsumerResponse, out: Output) -> Result<()> {
+    let name = &args.name;
+    let consumer = answer.consumer.clone().unwrap_or_default();
     let next = consumer.next_sequence;
+    let is_unchanged = settings(args) == ConsumerSettings::default() && sharing(args).is_none();
     let words = match answer.moved_from {
         _ if answer.created => format!("{name}\tmade\tnext sequence {next}"),
         Some(from) => format!("{name}\tmoved\tfrom sequence {from} to {next}"),
-        None if settings == ConsumerSettings::default() => format!("{name}\tkept\tnext sequence {next}"),
+        None if is_unchanged => format!("{name}\tkept\tnext sequence {next}"),
         None => format!("{name}\tchanged\tnext sequence {next}"),
     };
     let value = || {
@@ -158,28 +277,23 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
         value
     };
     out.either("consumer", value, || line(&args.rooms, subject, words))?;
-    if args.from.is_some() && !moves && !answer.created {
+    if args.from.is_some() && answer.moved_from.is_none() && !answer.created {
         out.hint(format!(
             "consumer {name} of room {subject} already existed and keeps its position; to change the position, give a \
              sequence number with --from SEQ"
         ));
     }
-    if is_one {
-        out.hint(format!("next: unibusctl consume {subject} {name}"));
-    }
     Ok(())
 }
 
-/// Refuses `--key NAME:VALUE`, which would keep nothing in order. A consumer that has such a key already may keep it.
-async fn check_key(client: &Client, subject: &Subject, name: &ConsumerName, key: &str) -> Result<()> {
-    let Some((header, _)) = key.split_once(':') else { return Ok(()) };
-    if consumers(client, subject).await?.iter().any(|known| known.name == name.as_str() && known.key_header == key) {
-        return Ok(());
+/// Warns of `--key NAME:VALUE`. It is no error, because the name of a header may contain a colon.
+fn check_key(key: &str, out: Output) {
+    if let Some((header, _)) = key.split_once(':') {
+        out.talk(format!(
+            "warning: --key takes only the name of a header, so messages are kept in order only if they have a header named \
+             {key:?}. To order them by the value of {header:?}, remove the consumer and create it with --key {header}"
+        ));
     }
-    let message = format!("--key: found {key:?}, expected only the name of a header, without a colon and a value");
-    Err(Failure::usage(message)
-        .during(format!("put consumer {name} of {subject}"))
-        .remedy(format!("use --key {header}; the messages of each value of that header are then delivered in order")))
 }
 
 async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: Place, out: Output) -> Result<()> {
@@ -215,25 +329,57 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
                  again, including acknowledged ones"
             ));
         }
-        out.hint(format!("to undo this, run: unibusctl consumer reset {subject} {name} --to {undo_to}"));
+        out.hint(format!(
+            "to undo this, run: unibusctl consumer reset {subject} {name} --to {undo_to}{}",
+            owner_flag(client)
+        ));
     }
     Ok(())
+}
+
+async fn skip(client: &Client, subject: &Subject, name: &ConsumerName, before: u64, out: Output) -> Result<()> {
+    let step = format!("skip messages of consumer {name} of {subject}");
+    let end = client.room(subject).await.during(&step)?.head + 1;
+    if before > end {
+        let message =
+            format!("--before: found {before}, expected at most {end}, the sequence of the room's next message");
+        return Err(Failure::usage(message).during(step));
+    }
+    let consumer = client.skip_consumer(subject, name, Sequence(before)).await.during(step)?;
+    out.either("consumer", || describe(&consumer), || format!("{name}\tskipped\tall before sequence {before}"))
 }
 
 async fn pause(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, paused: bool, out: Output) -> Result<()> {
     let (verb, word, back) = if paused { ("pause", "paused", "resume") } else { ("resume", "resumed", "pause") };
     let mut left = 0;
-    for subject in &subjects_with(client, rooms, name).await? {
-        let step = format!("{verb} consumer {name} of {subject}");
-        let consumer = client.pause_consumer(subject, name, paused).await.during(step)?;
+    let subjects = subjects_with(client, rooms, name).await?;
+    let update = client.update_filter_consumer(rooms, name, ConsumerUpdate::default().paused(paused));
+    let is_done = for_filter(client, rooms, update).await.during(format!("{verb} consumer {name} of {rooms}"))?;
+    for subject in &subjects {
+        let consumer = match is_done {
+            true => find(client, subject, name).await?,
+            false => client
+                .pause_consumer(subject, name, paused)
+                .await
+                .during(format!("{verb} consumer {name} of {subject}"))?,
+        };
         out.either("consumer", || describe(&consumer), || line(rooms, subject, format!("{name}\t{word}")))?;
         left += consumer.undelivered + u64::from(consumer.waiting);
     }
     let rooms = if rooms.as_subject().is_some() { rooms.to_string() } else { format!("'{rooms}'") };
     out.hint(format!(
-        "the consumer has {} left to deliver\nto undo this, run: unibusctl consumer {back} {rooms} {name}",
-        count(left, "message")
+        "the consumer has {} left to deliver\nto undo this, run: unibusctl consumer {back} {rooms} {name}{}",
+        count(left, "message"),
+        owner_flag(client)
     ));
+    Ok(())
+}
+
+/// Fails unless a filter has a room that stores messages, or a consumer that waits for such rooms.
+pub async fn check_rooms(client: &Client, rooms: &SubjectFilter) -> Result<()> {
+    if over_filters(client, rooms).await?.is_empty() && client.consumers_of().is_none() {
+        stored_rooms(client, rooms).await?;
+    }
     Ok(())
 }
 
@@ -247,13 +393,26 @@ pub async fn find(client: &Client, subject: &Subject, name: &ConsumerName) -> Re
     })
 }
 
-async fn list(client: &Client, rooms: &SubjectFilter, out: Output) -> Result<()> {
+async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output) -> Result<()> {
     let (mut found, is_one) = (Vec::new(), rooms.as_subject().is_some());
     for subject in &subjects(client, rooms).await? {
-        found.extend(consumers(client, subject).await?);
+        found.extend(match of_all {
+            true => {
+                client
+                    .list_consumers(Some(subject.into()), true)
+                    .await
+                    .during(format!("list the consumers of {subject}"))?
+                    .consumers
+            }
+            false => consumers(client, subject).await?,
+        });
     }
+    let filters = if is_one { Vec::new() } else { over_filters(client, rooms).await? };
     if out.json {
-        return out.object("consumer_list", json!({ "consumers": found.iter().map(describe).collect::<Vec<_>>() }));
+        let filter = |it: &FilterConsumer| json!({ "filter": it.filter, "name": it.name, "paused": it.paused });
+        let consumers: Vec<_> = found.iter().map(describe).collect();
+        let filters: Vec<_> = filters.iter().map(filter).collect();
+        return out.object("consumer_list", json!({ "consumers": consumers, "filters": filters }));
     }
     let row = |consumer: &Consumer| {
         let wait = Duration::from_millis(consumer.settings.unwrap_or_default().ack_wait_ms);
@@ -271,11 +430,12 @@ async fn list(client: &Client, rooms: &SubjectFilter, out: Output) -> Result<()>
             if consumer.paused { "paused" } else { "running" }.into(),
             if consumer.key_header.is_empty() { "-".into() } else { consumer.key_header.clone() },
         ];
-        subject.into_iter().chain(figures).collect()
+        subject.into_iter().chain(of_all.then(|| consumer.user.clone())).chain(figures).collect()
     };
     let room = (!is_one).then_some(("room", 0));
     let columns: Vec<_> = room
         .into_iter()
+        .chain(of_all.then_some(("owner", 0)))
         .chain([
             ("name", 0),
             ("next", 3),
@@ -290,7 +450,14 @@ async fn list(client: &Client, rooms: &SubjectFilter, out: Output) -> Result<()>
             ("key", 6),
         ])
         .collect();
-    out.table(&columns, &found.iter().map(row).collect::<Vec<_>>())
+    out.table(&columns, &found.iter().map(row).collect::<Vec<_>>())?;
+    for FilterConsumer { filter, name, paused, .. } in filters {
+        out.hint(format!(
+            "later rooms that match {filter} get the {}consumer {name}",
+            if paused { "paused " } else { "" }
+        ));
+    }
+    Ok(())
 }
 
 /// The age of the first message that is not done.
@@ -318,6 +485,8 @@ fn describe(consumer: &Consumer) -> Value {
         "backlog": consumer.undelivered,
         "oldest": (consumer.oldest_ms > 0).then(|| rfc3339(consumer.oldest_ms)),
         "paused": consumer.paused,
+        "owner": (!consumer.user.is_empty()).then_some(&consumer.user),
+        "shared_with": consumer.shared_with,
         "key": (!consumer.key_header.is_empty()).then_some(&consumer.key_header),
     })
 }

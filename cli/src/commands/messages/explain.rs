@@ -4,6 +4,7 @@ use serde_json::json;
 use unibus_client::Received;
 use unibus_client::e2e::{Opened, Refusal};
 
+use super::consumer;
 use crate::args::{ExplainArgs, Global};
 use crate::exit::{Exit, Result};
 use crate::output::Output;
@@ -13,7 +14,14 @@ use crate::stored;
 
 /// Runs `explain`; the number is the exit code: 0 if the message can be read.
 pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8> {
-    let bus = bus(Session::open(global, out)?.client)?;
+    let client = Session::open(global, out)?.client;
+    if let Some(name) = &args.consumer {
+        let client = consumer::of_owner(client, args.owner.as_ref());
+        return consumer::explain(&client, (&args.subject, name), args.sequence, out)
+            .await
+            .map(|()| Exit::Done.number());
+    }
+    let bus = bus(client)?;
     let step = format!("explain {} {}", args.subject, args.sequence);
     let place = MessagePlace { subject: args.subject.clone(), sequence: args.sequence };
     let Opened { message, refusal, is_plain } = stored::message(&bus, &place, &step).await?;

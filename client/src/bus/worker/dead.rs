@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::DeadMessage;
 
 use super::consumer_name;
 use super::source::open_message;
 use crate::bus::subject;
 use crate::e2e::{Opener, Refusal};
-use crate::{Client, Consumer, Error, Item, Received, Start, SubscribeOptions, Unibus};
+use crate::{Client, Consumer, Error, Received, Unibus};
 
 /// The dead letters of one consumer.
 pub struct DeadLetters {
@@ -82,15 +82,7 @@ impl DeadLetters {
     /// # Ok(()) }
     /// ```
     pub async fn read(&mut self, sequence: u64) -> Result<Option<DeadLetter>, Error> {
-        let filter: SubjectFilter = self.subject.as_str().parse().expect("a subject is a filter that selects itself");
-        let patience = Some(self.client.core.config.patience);
-        let options = SubscribeOptions { until_end: true, patience, ..SubscribeOptions::default() };
-        let mut items = self.client.subscribe(&filter, Start::Sequence(Sequence(sequence)), options).await?;
-        let message = match items.next().await.transpose()? {
-            Some(Item::Message(message)) if message.sequence.0 == sequence => message,
-            _ => return Ok(None),
-        };
-
+        let Some(message) = self.client.message_at(&self.subject, Sequence(sequence)).await? else { return Ok(None) };
         let (message, refusal) = open_message(&mut self.opener, message).await?;
         self.opener.finish().await?;
         Ok(Some(DeadLetter { message, refusal }))

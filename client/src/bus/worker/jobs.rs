@@ -135,7 +135,8 @@ impl Jobs {
     }
 
     /// Reports the outcome of jobs that are known only by their sequences, such as [detached](LeasedJob::detach) ones.
-    /// The error is `INVALID` for a worker with a wildcard filter, because each room has its own sequences.
+    /// The error is `INVALID` for a worker with a wildcard filter, because each room has its own sequences. A job that this
+    /// device cannot decrypt is never acknowledged or given up: the error then has a [refusal](Error::refusal).
     ///
     /// Cancel safe: the outcome is either recorded, or the jobs are delivered again.
     ///
@@ -150,6 +151,9 @@ impl Jobs {
             let step = format!("settle jobs of {} by sequence", self.source.filter);
             return Err(invalid(&step, "each room has its own sequences; create a worker for one room"));
         };
+        if matches!(outcome, JobOutcome::Done | JobOutcome::DeadLetter) {
+            self.source.check_readable(&sequences).await?;
+        }
         lease::report(consumer, sequences, outcome).await
     }
 }

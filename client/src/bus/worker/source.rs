@@ -1,6 +1,6 @@
 //! The source of a worker's jobs: it fetches messages, decrypts them, and defers those that it cannot decrypt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, OnceCell};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
+use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
 use super::lease::{self, Lease};
@@ -26,6 +27,8 @@ pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Delay before a message that cannot be decrypted is delivered again. Its key may have arrived by then.
 const MISSING_KEY_DELAY: Duration = Duration::from_secs(30);
+/// Decrypted jobs that a worker remembers: more than a consumer lets it hold.
+const READABLE_MAX: usize = 4_096;
 
 /// State that the fetches and leases of one worker share.
 pub(super) struct Source {
@@ -40,6 +43,8 @@ pub(super) struct Source {
     waits_out_outages: AtomicBool,
     /// The last known delivery limit of the consumer in each room.
     deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
+    /// The newest jobs that were decrypted for a worker of one room.
+    readable: parking_lot::Mutex<BTreeSet<Sequence>>,
 }
 
 enum Consumers {
@@ -88,6 +93,7 @@ impl Source {
             expects_keys: OnceCell::new(),
             waits_out_outages: AtomicBool::new(false),
             deliveries_max: parking_lot::Mutex::default(),
+            readable: parking_lot::Mutex::default(),
         }))
     }
 
@@ -212,7 +218,34 @@ impl Source {
             }
         }
         opener.finish().await?;
+
+        let mut readable = self.readable.lock();
+        readable.extend(opened.iter().filter(|(_, refusal)| refusal.is_none()).map(|(message, _)| message.sequence));
+        while readable.len() > READABLE_MAX {
+            readable.pop_first();
+        }
         Ok(opened)
+    }
+
+    /// Refuses messages that this device cannot decrypt: nobody can have worked on them through this worker.
+    pub(super) async fn check_readable(&self, sequences: &[Sequence]) -> Result<(), Error> {
+        let unknown: Vec<_> = sequences.iter().filter(|sequence| !self.readable.lock().contains(sequence)).collect();
+        let Some(subject) = self.filter.as_subject().filter(|_| !unknown.is_empty()) else { return Ok(()) };
+        if !self.client.room(&subject).await?.policy.is_some_and(|policy| policy.encrypt) {
+            return Ok(());
+        }
+        for &sequence in unknown {
+            let message = match self.client.message_at(&subject, sequence).await {
+                // A job that was finished before may have been deleted, and finishing it again does no harm.
+                Err(error) if error.code == ErrorCode::OutOfRange => None,
+                found => found?,
+            };
+            let Some(message) = message else { continue };
+            if let (message, Some(refusal)) = open_message(&mut *self.opener.lock().await, message).await? {
+                return Err(Error::unreadable(&message, refusal));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the consumer's delivery limit, and whether a job that has failed becomes a dead letter. `is_final`
@@ -228,6 +261,6 @@ impl Source {
         let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
         let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
         self.deliveries_max.lock().insert(room, deliveries_max);
-        Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < DEAD_MAX))
+        Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < state.dead_max.max(DEAD_MAX)))
     }
 }

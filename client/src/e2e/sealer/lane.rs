@@ -20,8 +20,8 @@ use super::publishing::{SEALS_MAX, changed_too_often};
 use super::writer::Writer;
 use crate::e2e::attached::Body;
 use crate::e2e::outbound::OutboundSession;
-use crate::raw::publish::Feed;
 use crate::raw::publish::unsealed::{Job, Jobs, Series};
+use crate::raw::publish::{Feed, Outgoing};
 use crate::transport::platform::{Platform, random};
 use crate::transport::trace;
 use crate::{Ack, Error, ErrorCode, Message, Publisher, Receipt};
@@ -41,7 +41,8 @@ impl<P: Platform> Sealer<P> {
     ///
     /// If the future is dropped, the messages may still be stored.
     pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
-        let receipts = self.submit(publisher, room, messages.to_vec(), &Series::default()).await?;
+        let messages = messages.iter().cloned().map(Outgoing::from).collect();
+        let receipts = self.submit(publisher, room, messages, &Series::default()).await?;
         let mut answers = Vec::with_capacity(receipts.len());
         for receipt in receipts {
             answers.push(receipt.await);
@@ -58,7 +59,7 @@ impl<P: Platform> Sealer<P> {
         &self,
         publisher: &Publisher,
         room: RoomId,
-        messages: Vec<Message>,
+        messages: Vec<Outgoing>,
         series: &Series,
     ) -> Result<Vec<Receipt>, Error> {
         let start = |jobs| {
@@ -156,10 +157,10 @@ impl<P: Platform> Lane<P> {
             let Some(job) = self.next_job() else { break };
             let session = self.session.as_mut().expect("it was just begun");
             let index = session.sealing.next_index();
-            let body = Body::of(&self.sealer.client.core.platform, job.message.body.clone());
-            let sealed = session.sealing.seal(&self.author, self.room, &job.message.headers, body, now_ms);
-            let body = session.with_keys(sealed, index, self.is_stored).encode_to_vec().into();
-            let message = Message { headers: job.message.headers.clone(), body };
+            let Message { headers, body } = &job.outgoing.message;
+            let body = Body::of(&self.sealer.client.core.platform, body.clone());
+            let sealed = session.sealing.seal(&self.author, self.room, headers, body, now_ms);
+            let message = job.outgoing.with_body(session.with_keys(sealed, index, self.is_stored).encode_to_vec());
             match self.feed.enqueue(message, job.traceparent.clone()).await {
                 Ok(receipt) => self.flying.push_back(Flying { job, receipt, index }),
                 Err(error) => job.finish(Err(error)),
@@ -212,7 +213,7 @@ impl<P: Platform> Lane<P> {
                     refused.push(job);
                 }
                 answer => {
-                    self.note_stored(index, answer.as_ref().ok());
+                    self.note_stored(index, answer.as_ref().ok().filter(|ack| !job.is_repeated(ack)));
                     job.finish(answer);
                 }
             }

@@ -24,8 +24,8 @@ use crate::e2e::olm::Olm;
 use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::roster::Roster;
 use crate::e2e::store::Records;
-use crate::raw::publish::Feed;
 use crate::raw::publish::unsealed::Job;
+use crate::raw::publish::{Feed, Outgoing};
 use crate::transport::platform::{Platform, random};
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
@@ -60,7 +60,7 @@ struct Attempt<'a> {
     handed_in: Duration,
     unsealed: &'a [&'a Job],
     /// Sealed messages that wait for space in the publisher's window.
-    sealed: VecDeque<(Message, &'a Job)>,
+    sealed: VecDeque<(Outgoing, &'a Job)>,
     receipts: Vec<Receipt>,
     rechecks: u32,
 }
@@ -136,6 +136,7 @@ impl<P: Platform> Sealer<P> {
                 // Later readers do not see a message whose time to live is over, so no other message may refer to it.
                 if let (Some((session, index)), Some(Some(ack))) = (state.sealed.remove(&room), acks.last())
                     && feed.ttl.is_none()
+                    && !jobs.last().is_some_and(|job| job.is_repeated(ack))
                 {
                     state.stored.insert(room, (session, index, ack.sequence.0));
                 }
@@ -344,10 +345,10 @@ impl<P: Platform> Sealer<P> {
         let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
         let in_memory = !attempt.is_main;
         attempt.sealed.extend(chunk.iter().map(|job| {
-            let Message { headers, body } = job.message.clone();
+            let Message { headers, body } = job.outgoing.message.clone();
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
             let sealed = SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, ..sealed };
-            (Message { headers, body: sealed.encode_to_vec().into() }, *job)
+            (job.outgoing.with_body(sealed.encode_to_vec()), *job)
         }));
 
         state.sealed.insert(room, sealing.last());

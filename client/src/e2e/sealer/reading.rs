@@ -240,9 +240,8 @@ impl<P: Platform> Sealer<P> {
         if has_keyring && message.sequence.0 < since {
             return Ok(format!(
                 "The message was published before {} became a member at sequence {since}. If the room shares its history, ask \
-                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come. To skip these \
-                 messages, first let the consumer finish every job that it can decrypt, because a reset skips all jobs \
-                 before sequence {since}. Then run: unibusctl consumer reset {subject} NAME --to {since}",
+                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come. To have a \
+                 consumer give up all its jobs before sequence {since}, run: unibusctl consumer skip {subject} NAME --before {since}",
                 own.handle
             ));
         }
@@ -257,6 +256,11 @@ impl<P: Platform> Sealer<P> {
             ));
         }
         Ok(match self.is_lasting().await? {
+            true if self.client.room(message.room_id).await?.keyrings => format!(
+                "The sender, {user} (device {device}), sent the key only in letters, and this device got none. If it should \
+                 have, the sender has now been asked, and answers when they next publish to a forward-secret room or with a \
+                 client older than 0.2. If another of your devices has made a key backup, run: unibusctl key backup restore"
+            ),
             true => "This device has no key for the message. It was probably published before you were a member, or before \
                  this device first used an encrypted room. If it was published later, the sender has now been asked for the \
                  key and will send it when they next publish, unless their device has lost its key store too. If another \

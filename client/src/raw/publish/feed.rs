@@ -8,7 +8,7 @@ use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 use unibus_proto::v1::OutgoingMessage;
 
 use super::inbox::{Command, Outbox, Push};
-use super::{Message, Receipt, closed};
+use super::{Outgoing, Receipt, closed};
 use crate::Error;
 
 /// Bytes of unresolved messages of a publisher: two full requests, so that the next is ready while one is in flight.
@@ -35,13 +35,13 @@ impl Feed {
     }
 
     /// Sends a message, and waits only while the window is full.
-    pub async fn enqueue(&self, message: Message, traceparent: Option<Arc<str>>) -> Result<Receipt, Error> {
+    pub async fn enqueue(&self, message: Outgoing, traceparent: Option<Arc<str>>) -> Result<Receipt, Error> {
         let size = message.size();
         self.push(message.into_wire(), size, traceparent).await
     }
 
     /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting.
-    pub fn try_enqueue(&self, message: &Message, traceparent: Option<Arc<str>>) -> Result<Option<Receipt>, Error> {
+    pub fn try_enqueue(&self, message: &Outgoing, traceparent: Option<Arc<str>>) -> Result<Option<Receipt>, Error> {
         let size = message.size();
         let count = self.count.clone().try_acquire_owned().ok();
         let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());

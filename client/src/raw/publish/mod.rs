@@ -13,6 +13,7 @@ mod actor;
 mod earlier;
 mod ephemeral;
 mod feed;
+mod id;
 mod inbox;
 mod lane;
 mod lookup;
@@ -23,6 +24,7 @@ mod window;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,6 +38,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
 pub(crate) use feed::Feed;
+pub use id::MessageId;
+pub(crate) use id::{IDS_LEVEL, Outgoing};
 pub(crate) use lane::Lanes;
 pub use message::Message;
 pub use resume::ResumePoint;
@@ -102,6 +106,9 @@ pub struct PublisherBuilder<P: Platform> {
 
 /// Feature level from which a node knows messages with a time to live.
 const TTL_LEVEL: u32 = 6;
+/// Interval and number of the lookups that wait for a feature level: a cluster raises it within 8 s.
+const LEVEL_LOOK: Duration = Duration::from_millis(250);
+const LEVEL_LOOKS_MAX: u32 = 32;
 
 impl<P: Platform> Client<P> {
     /// A publisher for a room, with a new producer id.
@@ -256,6 +263,7 @@ impl<P: Platform> PublisherBuilder<P> {
             platform.spawn(Box::pin(actor.run()));
         }
         Ok(Publisher {
+            knows_ids: AtomicBool::new(room.feature_level >= IDS_LEVEL),
             room,
             published_before: point.published(first) - earlier.refused,
             last_before: earlier.last,
@@ -275,6 +283,7 @@ impl<P: Platform> PublisherBuilder<P> {
 #[derive(Debug)]
 pub struct Publisher {
     room: v1::Room,
+    knows_ids: AtomicBool,
     point: Arc<Mutex<ResumePoint>>,
     published_before: u64,
     last_before: Option<Seen>,
@@ -322,16 +331,48 @@ impl Publisher {
     /// Sends a message and returns the future of its answer. Waits only while the window is full. Messages are
     /// stored, or sent, in the order of these calls.
     pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
-        let message = message.into();
-        message.check()?;
-        self.feed.enqueue(message, trace::current()).await
+        self.enqueue_outgoing(message.into().into()).await
+    }
+
+    pub(crate) async fn enqueue_outgoing(&self, outgoing: Outgoing) -> Result<Receipt, Error> {
+        outgoing.check()?;
+        self.feed.enqueue(outgoing, trace::current()).await
+    }
+
+    /// Returns whether all nodes know message ids. An older node would store a message whatever its id.
+    pub(crate) async fn knows_ids<P: Platform>(&self, client: &Client<P>) -> Result<bool, Error> {
+        if !self.knows_ids.load(Ordering::Relaxed) {
+            let id = RoomId::from_bytes(&self.room.room_id).expect("it was checked when the publisher opened");
+            self.knows_ids.store(client.room(id).await?.feature_level >= IDS_LEVEL, Ordering::Relaxed);
+        }
+        Ok(self.knows_ids.load(Ordering::Relaxed))
+    }
+
+    /// Fails unless the room can remember message ids. Waits for a cluster that is about to enable them.
+    pub(crate) async fn require_ids<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
+        if self.room.policy.is_some_and(|policy| !policy.persist) {
+            let message = "message id: the room is ephemeral and remembers no ids; publish without one";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        for _ in 0..LEVEL_LOOKS_MAX {
+            if self.knows_ids(client).await? {
+                return Ok(());
+            }
+            client.check_level("message id", IDS_LEVEL, "remember message ids").await?;
+            client.core.platform.sleep(LEVEL_LOOK).await;
+        }
+        let message = "message ids stay off until every node runs a version that knows them; nothing was stored; start or \
+             upgrade the nodes that `unibusctl status` shows as missing";
+        Err(Error::new(ErrorCode::VersionSkew, message))
     }
 
     /// Like [`enqueue`](Self::enqueue), for a part of a blob, which is sealed already. Readers find it only through a
     /// message that names its place.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
         let size = Message::new(body.clone()).size();
-        self.feed.push(v1::OutgoingMessage { headers: Vec::new(), body, part: true }, size, trace::current()).await
+        self.feed
+            .push(v1::OutgoingMessage { headers: Vec::new(), body, part: true, id: None }, size, trace::current())
+            .await
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.

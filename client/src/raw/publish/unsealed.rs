@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 
-use super::{Ack, Message, Receipt, closed};
+use super::{Ack, Outgoing, Receipt, closed};
 use crate::Error;
 use crate::transport::trace;
 
@@ -25,7 +25,7 @@ pub(crate) struct Series(Arc<OnceLock<Error>>);
 
 /// A message that waits to be sealed, or for its answer.
 pub(crate) struct Job {
-    pub message: Message,
+    pub outgoing: Outgoing,
     /// The caller's trace.
     pub traceparent: Option<Arc<str>>,
     /// Number of times that nodes have refused its seal as stale.
@@ -40,6 +40,11 @@ impl Job {
     /// The error of an earlier message of its series.
     pub fn earlier_error(&self) -> Option<Error> {
         self.series.0.get().cloned()
+    }
+
+    /// Returns whether `ack` may be the place of another message: the first one with the same id.
+    pub fn is_repeated(&self, ack: &Ack) -> bool {
+        ack.duplicate && self.outgoing.id.is_some()
     }
 
     /// Answers the message.
@@ -85,10 +90,10 @@ impl Unsealed {
         &self,
         owner: Owner,
         start: impl FnOnce(Jobs),
-        messages: Vec<Message>,
+        messages: Vec<Outgoing>,
         series: &Series,
     ) -> Result<Vec<Receipt>, Error> {
-        messages.iter().try_for_each(Message::check)?;
+        messages.iter().try_for_each(Outgoing::check)?;
         let task = self.task_of(owner, start);
         let traceparent = trace::current();
         let mut receipts = Vec::with_capacity(messages.len());
@@ -105,11 +110,11 @@ impl Unsealed {
             let count = self.count.clone().acquire_many_owned(together.len() as u32).await.map_err(|_| closed())?;
             let bytes = self.bytes.clone().acquire_many_owned(bytes as u32).await.map_err(|_| closed())?;
             let permits = Arc::new((count, bytes));
-            let job = |message| {
+            let job = |outgoing| {
                 let (done, answer) = oneshot::channel();
                 receipts.push(Receipt { answer });
                 let traceparent = traceparent.clone();
-                Job { message, traceparent, refusals: 0, series: series.clone(), done, _permits: permits.clone() }
+                Job { outgoing, traceparent, refusals: 0, series: series.clone(), done, _permits: permits.clone() }
             };
             task.send(together.into_iter().map(job).collect()).map_err(|_| closed())?;
         }

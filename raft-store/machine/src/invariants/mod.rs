@@ -12,8 +12,8 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{NODES_MAX, PRODUCER_WINDOW, PRODUCERS_PER_USER_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{
-    AccessRow, AnswersRow, ConsumerRow, DeviceListRow, DeviceRow, DirectoryRow, MemberRow, ProducerCountRow,
-    ProducerRow, RequestRow, RoomRow, RosterRow, SubjectRow, UserRow,
+    AccessRow, AnswersRow, DeviceListRow, DeviceRow, DirectoryRow, MemberRow, ProducerCountRow, ProducerRow,
+    RequestRow, RoomRow, RosterRow, SubjectRow, UserRow,
 };
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
@@ -27,8 +27,8 @@ use crate::key::{self, Key, ordinal};
 use crate::meta::grant;
 use crate::meta::node;
 use crate::meta::user;
-use crate::publish::answers;
 use crate::publish::producer;
+use crate::publish::{answers, ids};
 use crate::request;
 use crate::room::closing;
 use crate::rows::{self, Rows};
@@ -54,8 +54,9 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     producers_are_counted(rows)?;
     answers_have_their_producer(rows)?;
     deadlines_have_their_producer(rows)?;
+    ids::check(machine)?;
     each_row::<_, DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| devices_match_their_list(rows, key, &row))?;
-    each_row::<_, ConsumerRow>(rows, &[ordinal::CONSUMER], |key, row| consumer::check(rows, key, &row))?;
+    consumer::check(machine)?;
     removals_have_their_room(rows)?;
     keys::check(rows)?;
     keyring::check(rows)?;
@@ -284,8 +285,9 @@ fn producer_is_sound<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Resu
         ensure(run.first_number == next && run.count > 0, || format!("runs: expected number {next}"))?;
         next += u64::from(run.count);
         if run.reject.is_empty() {
-            ensure(run.first_sequence >= next_sequence, || "sequences of its runs do not ascend".into())?;
-            next_sequence = run.first_sequence + u64::from(run.count);
+            let ascends = run.first_sequence >= next_sequence;
+            ensure(ascends || row.has_repeated, || "sequences of its runs do not ascend".into())?;
+            next_sequence = next_sequence.max(run.first_sequence + u64::from(run.count));
         }
     }
     ensure(next == row.last_number + 1, || format!("runs end before {next}, last number {}", row.last_number))?;

@@ -20,11 +20,16 @@ use crate::step::{CommandReply, Step, done};
 /// time in doubt, producers that are remembered for less than a day, consumers that are changed in part or
 /// moved, rooms that are removed or purged. 6: consumers that keep an order by key,
 /// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id. 8: keyrings,
-/// and a size limit that does not count a message's seal.
-pub const FEATURE_LEVEL: u32 = 8;
+/// and a size limit that does not count a message's seal. 9: message ids, consumers over filters, shared
+/// consumers, and dead letters in rows of their own.
+pub const FEATURE_LEVEL: u32 = 9;
 /// The feature level of keyrings. It is the first level that shards record too, because it changes the effect of
 /// commands that older nodes know.
 pub const KEYRINGS_LEVEL: u32 = 8;
+/// The feature level of message ids.
+pub const IDS_LEVEL: u32 = 9;
+/// The feature level of consumers over filters, shared consumers, and dead letters in rows of their own.
+pub const WORK_QUEUES_LEVEL: u32 = 9;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.

@@ -16,6 +16,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Grant, Reject, Right, User, UserStatus};
 
+use crate::consumer::filter;
 use crate::event::Event;
 use crate::fields::{invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
@@ -157,6 +158,7 @@ pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Resu
         }
         let AccessChanged { version, status, role, key_fingerprint, grants, user_key, .. } = told;
         rows::put(step.rows, &key, &AccessRow { version, status, role, key_fingerprint, grants, user_key });
+        filter::access_changed(step, &principal);
         step.events.push(Event::AccessChanged { principal });
     }
     Ok(done())

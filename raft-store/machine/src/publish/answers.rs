@@ -170,7 +170,7 @@ pub(crate) fn delete<R: Rows>(rows: &mut R, room: RoomId, producer: ProducerId) 
     }
 }
 
-/// Reads all runs and all digests of a producer, ascending, for the invariant checks.
+/// Reads all runs and all digests of a producer, ascending.
 pub(crate) fn all<R: Rows>(rows: &R, room: RoomId, producer: ProducerId) -> (Vec<AnswerRun>, Vec<u8>) {
     let (from, to) = range_of_answers(room, producer);
     let (mut runs, mut digests) = (Vec::new(), Vec::new());

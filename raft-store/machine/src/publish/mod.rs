@@ -1,6 +1,7 @@
 //! Publishing. Each message of a batch is answered after these checks, in this order: a number that was
 //! decided gets its first answer; the sender must still have access; the number must be the next one; the
-//! sizes must be within the limits. Then the message takes a sequence.
+//! sizes must be within the limits; an id that the room remembers gets the sequence of its first message. Then the
+//! message takes a sequence.
 //!
 //! A producer belongs to the device that opened it. Any other device, even of the same user, never gets its
 //! answers: without access it gets `ROOM_NOT_FOUND`, with access `ID_REUSED`. Refusals that `apply` decides
@@ -9,6 +10,7 @@
 //! effect at all, nor have those of a removed room.
 
 pub(crate) mod answers;
+pub(crate) mod ids;
 pub(crate) mod producer;
 
 use std::collections::BTreeMap;
@@ -22,17 +24,20 @@ use unibus_proto::limits::{
     SEAL_BYTES_MAX,
 };
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
+use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
 
 use crate::apply::Machine;
+use crate::consumer;
 use crate::e2e::keyring::KeyUses;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::cluster::KEYRINGS_LEVEL;
 use crate::mutants;
 use crate::publish::answers::Known;
+use crate::publish::ids::Id;
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
@@ -71,6 +76,7 @@ impl Loaded {
         let mut work = retention::Work::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
             retention::enforce(step, (id, &mut room.row), &mut work);
+            consumer::wake(step, id, &mut room.row);
             rows::put(step.rows, &Key::Room(id), &room.row);
         }
         work.finish(step);
@@ -181,8 +187,9 @@ impl<'a> Publishing<'a> {
         self.outcomes
     }
 
-    fn decide<R: Rows>(&mut self, step: &Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
-        let digest = producer::digest(&message);
+    fn decide<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
+        let content = producer::digest(&message);
+        let digest = producer::numbered_digest(content, message.id.as_deref());
         if let Some(known) = self.producer.known(step.rows, number, digest) {
             if mutants::is(mutants::STORED_AGAIN) && matches!(known, Known::Stored(_)) {
                 let again = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
@@ -206,13 +213,42 @@ impl<'a> Publishing<'a> {
                 return Outcome::Reject(reject);
             }
         };
+        let comparable = sealed.is_none().then_some(content);
+        let id = message.id.as_ref().map(|id| Id::of(self.ids.room, self.ids.user.as_str(), id, comparable));
+        if let Some(known) = id.as_ref().and_then(|id| id.known(step.rows)) {
+            return self.repeat(step, &known, digest, sealed.as_ref());
+        }
+
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
+        if let Some(id) = id {
+            id.remember(step, sequence);
+        }
         if let Some(sealed) = sealed.as_ref().filter(|_| step.knows_keyrings()) {
             self.keys.stored(self.ids.room, sealed, sequence);
         }
         let saved = sealed.filter(|sealed| !(sealed.in_memory && step.knows_keyrings()));
         self.producer.stored(step.rows, sequence, digest, saved);
         Outcome::Stored(Stored { first_sequence: sequence.0 })
+    }
+
+    /// Answers a message whose id is known.
+    fn repeat<R: Rows>(
+        &mut self,
+        step: &Step<'_, R>,
+        known: &Known,
+        digest: u32,
+        sealed: Option<&SealedBody>,
+    ) -> Outcome {
+        let Known::Stored(sequence) = *known else {
+            self.producer.refused(step.rows, ErrorCode::IdReused.as_str(), digest);
+            return Outcome::Reject(id_reused());
+        };
+        // The next messages of its session rely on the ticket.
+        if let Some(sealed) = sealed.filter(|sealed| sealed.keeps_ticket && step.knows_keyrings()) {
+            self.keys.stored(self.ids.room, sealed, Sequence(self.room.row.next_sequence - 1));
+        }
+        self.producer.repeated(step.rows, sequence, digest);
+        Outcome::Duplicate(Stored { first_sequence: sequence.0 })
     }
 
     /// Checks whether the message may be stored, and returns its seal in an encrypted room.
@@ -332,9 +368,16 @@ fn refused(code: &str, ids: &Ids, message: &OutgoingMessage, body_max: usize) ->
         Ok(ErrorCode::Forbidden) => readers_only_read(ids),
         Ok(ErrorCode::NotEncrypted) => not_encrypted(),
         Ok(ErrorCode::EpochStale) => epoch_stale(),
+        Ok(ErrorCode::IdReused) => id_reused(),
         Ok(ErrorCode::Invalid) => too_large(message, body_max).unwrap_or_else(before),
         _ => before(),
     }
+}
+
+fn id_reused() -> Reject {
+    let what = "the message was not stored: its id was already used for a different message; give each message an id of \
+                its own";
+    reject(ErrorCode::IdReused, what)
 }
 
 fn readers_only_read(ids: &Ids) -> Reject {

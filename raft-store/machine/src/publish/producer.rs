@@ -7,6 +7,7 @@
 //! A producer may ask for a shorter lifetime, and change it with each request. It must then be opened within
 //! [`PRODUCER_OPENING`] of its opening time, and is not forgotten before that has passed.
 
+use prost::Message;
 use prost::encoding::decode_varint;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
@@ -14,7 +15,7 @@ use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{AnswerRun, ProducerCountRow, ProducerRow};
-use unibus_proto::v1::{OutgoingMessage, Reject, SealedBody};
+use unibus_proto::v1::{MessageId, OutgoingMessage, Reject, SealedBody};
 
 use crate::fields::reject;
 use crate::key::{Key, range_of_producers};
@@ -81,6 +82,12 @@ impl Producer {
         }
     }
 
+    /// Records that the next number has the id of the message at `sequence`, which is its answer.
+    pub(crate) fn repeated<R: Rows>(&mut self, rows: &R, sequence: Sequence, digest: u32) {
+        self.decided(rows, sequence.0, "", digest);
+        self.row.has_repeated = true;
+    }
+
     /// Records that the next number was refused, which uses it up.
     pub(crate) fn refused<R: Rows>(&mut self, rows: &R, code: &str, digest: u32) {
         self.decided(rows, 0, code, digest);
@@ -129,6 +136,11 @@ pub(crate) fn digest(message: &OutgoingMessage) -> u32 {
     }
     crc = crc32c::crc32c_append(crc, &(message.body.len() as u64).to_le_bytes());
     crc32c::crc32c_append(crc, &message.body)
+}
+
+/// The digest by which a producer recognises a number's message: that of its content, continued with its id.
+pub(crate) fn numbered_digest(content: u32, id: Option<&MessageId>) -> u32 {
+    id.map_or(content, |id| crc32c::crc32c_append(content, &id.encode_to_vec()))
 }
 
 /// Checks that this group may open an unknown producer now.

@@ -15,6 +15,7 @@ use unibus_proto::log::{RoomForget, RoomPurge};
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::Reject;
 
+use crate::consumer;
 use crate::event::Event;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
@@ -56,7 +57,7 @@ pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut Room
 
 /// Deletes the consumers of a removed room, and schedules the deletion of its last rows.
 pub(crate) fn tidy<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
-    let is_tidy = work.delete(step.rows, range_of_room(ordinal::CONSUMER, id));
+    let is_tidy = consumer::tidy(step.rows, id, work);
     let due_ms = if is_tidy { forgotten_at(room) } else { step.aged_ms() };
     retention::remind(step, (id, room), due_ms);
 }

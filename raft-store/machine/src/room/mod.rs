@@ -14,6 +14,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::row::{MemberRow, RoomRow, RosterRow};
 use unibus_proto::v1::{ActorProof, Reject, RoomRole, RosterEntry, RosterEvent, Signed, delivery};
 
+use crate::consumer::filter;
 use crate::event::Event;
 use crate::fields::{reject, require};
 use crate::key::Key;
@@ -46,6 +47,7 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
     step.events.push(Event::RoomCreated { room });
     let sequence = append_event(step, room, &mut row, 0, event, actor);
     put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
+    filter::admit(step, (room, &mut row), None);
     put(step, room, row);
     Ok(answer(room, true))
 }
@@ -103,7 +105,8 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
         RosterEffect::Add { user, role, fingerprint } => {
             row.members += 1;
             row.admins += u32::from(role == RoomRole::Admin);
-            put_member(step, room, user, role, &fingerprint, sequence);
+            put_member(step, room, user.clone(), role, &fingerprint, sequence);
+            filter::admit(step, (room, &mut row), Some(&user));
         }
         RosterEffect::End { user, was } => {
             row.members -= 1;

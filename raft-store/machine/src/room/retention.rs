@@ -53,6 +53,11 @@ impl Default for Work {
 }
 
 impl Work {
+    /// The number of rows that this entry may still delete.
+    pub(crate) fn left(&self) -> usize {
+        self.left
+    }
+
     /// Deletes the rows of a range as far as this entry may, and returns true if none is left.
     pub(crate) fn delete<R: Rows>(&mut self, rows: &mut R, (from, to): (Vec<u8>, Vec<u8>)) -> bool {
         let found = rows.scan(&from, &to, self.left.saturating_add(1));

@@ -173,7 +173,7 @@ mod tests {
     fn messages() -> impl Strategy<Value = Vec<OutgoingMessage>> {
         let header = ("[a-z]{0,4}", "[a-z]{0,200}").prop_map(|(name, value)| Header { name, value });
         let message = (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>())
-            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part });
+            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, id: None });
         prop::collection::vec(message, 0..8)
     }
 
@@ -190,7 +190,7 @@ mod tests {
             let mut appender = Appender::for_messages(&sender, &messages, ttl_ms);
             for (number, message) in (first..).zip(messages) {
                 let (device_id, producer_id, sequence) = (device_id.clone(), producer_id.clone(), room.next_sequence);
-                let OutgoingMessage { headers, body, part } = message.clone();
+                let OutgoingMessage { headers, body, part, .. } = message.clone();
                 let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body };
                 let entry = if part { delivery::Entry::Part(stored) } else { delivery::Entry::Message(stored) };
                 let entry = Some(entry);

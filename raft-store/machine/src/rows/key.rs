@@ -44,6 +44,15 @@
 //! | 42 | Writer: room id, handle | `WriterRow` | shard |
 //! | 43 | KeyringDue: time, room id, keyring id | empty: one per keyring, at its next check | shard |
 //! | 44 | TicketDue: time, room id, keyring id, session id | empty: at the next check of a ticket, which may be gone | shard |
+//! | 45 | MessageId: room id, hash | `MessageIdRow` | shard |
+//! | 46 | IdPage: room id, page | `IdPageRow` | shard |
+//! | 47 | RoomIds: room id | `RoomIdsRow`: of a room that has ids; may outlive the room | shard |
+//! | 48 | IdsDue: time, room id | empty: one per `RoomIds`, no later than its oldest page is due | shard |
+//! | 49 | SetAside: room id, handle, 0, name, 0, shelf, sequence | `DeadRow`: a dead letter, its retry, or a reason | shard |
+//! | 50 | Filter: handle, 0, name, 0, filter | `FilterRow`: a consumer over a filter | shard |
+//! | 51 | Sweep: handle, 0, name, 0, filter | `SweepRow`: a change that has not reached all rooms | shard |
+//! | 52 | WorkDue: handle, 0, name, 0, time, room id | empty: the room has work for the consumer from then on | shard |
+//! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -135,6 +144,24 @@ pub enum Key<'a> {
     KeyringDue(u64, RoomId, [u8; 32]),
     /// The time of the next check whether a ticket is still needed.
     TicketDue(u64, RoomId, [u8; 32], [u8; 32]),
+    /// A message id of a room, by its hash.
+    MessageId(RoomId, [u8; 16]),
+    /// A page of a room's message ids, in the order of their arrival.
+    IdPage(RoomId, u64),
+    /// The state of a room's message ids.
+    RoomIds(RoomId),
+    /// The time of the next check for message ids to forget.
+    IdsDue(u64, RoomId),
+    /// An entry that a consumer has set aside, by the consumer's user and name, the shelf and the sequence.
+    SetAside(RoomId, &'a str, &'a str, u8, u64),
+    /// A consumer over a filter, by its user, its name and the filter.
+    Filter(&'a str, &'a str, &'a str),
+    /// A change of a consumer over a filter that has not reached all rooms.
+    Sweep(&'a str, &'a str, &'a str),
+    /// The time from which on a room has work for a consumer over a filter.
+    WorkDue(&'a str, &'a str, u64, RoomId),
+    /// A consumer that was removed from a room although a filter selects the room.
+    LeftOut(RoomId, &'a str, &'a str),
 }
 
 /// The first byte of each kind of key.
@@ -181,6 +208,15 @@ pub mod ordinal {
     pub const WRITER: u8 = 42;
     pub const KEYRING_DUE: u8 = 43;
     pub const TICKET_DUE: u8 = 44;
+    pub const MESSAGE_ID: u8 = 45;
+    pub const ID_PAGE: u8 = 46;
+    pub const ROOM_IDS: u8 = 47;
+    pub const IDS_DUE: u8 = 48;
+    pub const SET_ASIDE: u8 = 49;
+    pub const FILTER: u8 = 50;
+    pub const SWEEP: u8 = 51;
+    pub const WORK_DUE: u8 = 52;
+    pub const LEFT_OUT: u8 = 53;
 }
 
 impl<'a> Key<'a> {
@@ -228,6 +264,15 @@ impl<'a> Key<'a> {
             Self::Writer(..) => ordinal::WRITER,
             Self::KeyringDue(..) => ordinal::KEYRING_DUE,
             Self::TicketDue(..) => ordinal::TICKET_DUE,
+            Self::MessageId(..) => ordinal::MESSAGE_ID,
+            Self::IdPage(..) => ordinal::ID_PAGE,
+            Self::RoomIds(_) => ordinal::ROOM_IDS,
+            Self::IdsDue(..) => ordinal::IDS_DUE,
+            Self::SetAside(..) => ordinal::SET_ASIDE,
+            Self::Filter(..) => ordinal::FILTER,
+            Self::Sweep(..) => ordinal::SWEEP,
+            Self::WorkDue(..) => ordinal::WORK_DUE,
+            Self::LeftOut(..) => ordinal::LEFT_OUT,
         }
     }
 
@@ -246,15 +291,17 @@ impl<'a> Key<'a> {
             | Self::AccessCopy(name)
             | Self::KeyBackup(name)
             | Self::Revocation(name) => [head, name.as_bytes()].concat(),
-            Self::Directory(room) | Self::PendingRoom(room) | Self::Room(room) | Self::PendingRemoval(room) => {
-                [head, &room.0].concat()
-            }
+            Self::Directory(room)
+            | Self::PendingRoom(room)
+            | Self::Room(room)
+            | Self::PendingRemoval(room)
+            | Self::RoomIds(room) => [head, &room.0].concat(),
             Self::Request(request) => [head, &request.0].concat(),
             Self::RequestExpiry(at, request) => [head, &number(at), &request.0].concat(),
             Self::Member(room, name) | Self::ProducerCount(room, name) | Self::Writer(room, name) => {
                 [head, &room.0, name.as_bytes()].concat()
             }
-            Self::Roster(room, at) | Self::Span(room, at) | Self::EpochBump(room, at) => {
+            Self::Roster(room, at) | Self::Span(room, at) | Self::EpochBump(room, at) | Self::IdPage(room, at) => {
                 [head, &room.0, &number(at)].concat()
             }
             Self::Producer(room, producer) => [head, &room.0, &producer.0].concat(),
@@ -270,8 +317,20 @@ impl<'a> Key<'a> {
             }
             Self::Segment(at) | Self::Audit(at) => [head, &number(at)].concat(),
             Self::Answers(room, producer, page) => [head, &room.0, &producer.0, &number(page)].concat(),
-            Self::RetentionDue(at, room) => [head, &number(at), &room.0].concat(),
-            Self::Consumer(room, user, name) => [head, &room.0, user.as_bytes(), &[0], name.as_bytes()].concat(),
+            Self::RetentionDue(at, room) | Self::IdsDue(at, room) => [head, &number(at), &room.0].concat(),
+            Self::MessageId(room, hash) => [head, &room.0, &hash].concat(),
+            Self::Consumer(room, user, name) | Self::LeftOut(room, user, name) => {
+                [head, &room.0, user.as_bytes(), &[0], name.as_bytes()].concat()
+            }
+            Self::SetAside(room, user, name, shelf, at) => {
+                [head, &room.0, user.as_bytes(), &[0], name.as_bytes(), &[0, shelf], &number(at)].concat()
+            }
+            Self::Filter(user, name, filter) | Self::Sweep(user, name, filter) => {
+                [head, user.as_bytes(), &[0], name.as_bytes(), &[0], filter.as_bytes()].concat()
+            }
+            Self::WorkDue(user, name, at, room) => {
+                [head, user.as_bytes(), &[0], name.as_bytes(), &[0], &number(at), &room.0].concat()
+            }
             Self::Keyring(room, keyring) => [head, &room.0, &keyring].concat(),
             Self::Wrap(room, keyring, reader, giver) => [head, &room.0, &keyring, &reader.0, &giver.0].concat(),
             Self::Ticket(room, keyring, session) => [head, &room.0, &keyring, &session].concat(),
@@ -330,6 +389,17 @@ impl<'a> Key<'a> {
             ordinal::WRITER => Self::Writer(RoomId(rest.array()?), rest.name()?),
             ordinal::KEYRING_DUE => Self::KeyringDue(rest.number()?, RoomId(rest.array()?), rest.array()?),
             ordinal::TICKET_DUE => Self::TicketDue(rest.number()?, RoomId(rest.array()?), rest.array()?, rest.array()?),
+            ordinal::MESSAGE_ID => Self::MessageId(RoomId(rest.array()?), rest.array()?),
+            ordinal::ID_PAGE => Self::IdPage(RoomId(rest.array()?), rest.number()?),
+            ordinal::ROOM_IDS => Self::RoomIds(RoomId(rest.array()?)),
+            ordinal::IDS_DUE => Self::IdsDue(rest.number()?, RoomId(rest.array()?)),
+            ordinal::SET_ASIDE => {
+                Self::SetAside(RoomId(rest.array()?), rest.name()?, rest.name()?, rest.array::<1>()?[0], rest.number()?)
+            }
+            ordinal::FILTER => Self::Filter(rest.name()?, rest.name()?, rest.name()?),
+            ordinal::SWEEP => Self::Sweep(rest.name()?, rest.name()?, rest.name()?),
+            ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
+            ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)

@@ -144,7 +144,7 @@ impl Person {
 
 pub fn message(body: &str) -> OutgoingMessage {
     let headers = vec![Header { name: "lang".into(), value: "en".into() }];
-    OutgoingMessage { headers, body: Bytes::copy_from_slice(body.as_bytes()), part: false }
+    OutgoingMessage { headers, body: Bytes::copy_from_slice(body.as_bytes()), part: false, id: None }
 }
 
 pub fn publish(groups: Vec<PublishGroup>) -> Command {
@@ -193,6 +193,29 @@ impl Log {
 
     pub fn shard() -> Self {
         Self::new(SHARD)
+    }
+
+    /// A shard at the newest feature level.
+    pub fn newest_shard() -> Self {
+        let mut log = Self::shard();
+        log.apply(Command::FeatureLevel(unibus_proto::log::FeatureLevel { level: unibus_machine::FEATURE_LEVEL }));
+        log
+    }
+
+    /// Lets time pass until nothing is due any more, without checking the invariants after each tick.
+    pub fn pass(&mut self, ms: u64) {
+        self.at_ms += ms;
+        while self.machine.next_deadline().is_some_and(|due_ms| due_ms <= self.at_ms) {
+            self.apply_unchecked(Command::Tick(unibus_proto::log::Tick::default()));
+        }
+        self.machine.check().unwrap();
+    }
+
+    /// Applies a command to a machine with so many rows that checking them each time would take too long.
+    pub fn apply_unchecked(&mut self, command: Command) -> CommandReply {
+        self.index += 1;
+        let entry = Entry { group: self.machine.group(), index: self.index, term: 1 };
+        self.machine.apply(entry, Proposal { at_ms: self.at_ms, command: Some(command) }).reply.reply.unwrap()
     }
 
     /// A shard that knows these people and their devices.

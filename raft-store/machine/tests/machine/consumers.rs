@@ -17,8 +17,8 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, FailureReason, RoomRole, Sett
 
 use crate::common::{Log, Person, room_id};
 
-const ROOM: &str = "jobs.in";
-const WAIT_MS: u64 = 30_000;
+pub const ROOM: &str = "jobs.in";
+pub const WAIT_MS: u64 = 30_000;
 
 /// A shard with a room of alice's that holds `messages` messages, at the sequences from 1 on.
 fn shard(alice: &Person, messages: usize) -> Log {
@@ -30,11 +30,11 @@ fn shard(alice: &Person, messages: usize) -> Log {
     log
 }
 
-fn which(user: &str, name: &str) -> Option<ConsumerRef> {
+pub fn which(user: &str, name: &str) -> Option<ConsumerRef> {
     Some(ConsumerRef { room_id: room_id(ROOM).to_bytes(), user: user.into(), name: name.into() })
 }
 
-fn put(user: &str, name: &str, settings: ConsumerSettings) -> Command {
+pub fn put(user: &str, name: &str, settings: ConsumerSettings) -> Command {
     Command::ConsumerPut(ConsumerPut {
         consumer: which(user, name),
         settings: Some(settings),
@@ -48,12 +48,12 @@ fn fetch_of(user: &str, count_max: u32) -> Command {
 }
 
 /// Fetches entries. Returns their sequences, each with its number of deliveries.
-fn fetch(log: &mut Log, count_max: u32) -> Vec<(u64, u32)> {
+pub fn fetch(log: &mut Log, count_max: u32) -> Vec<(u64, u32)> {
     handed_out(log, fetch_of("alice", count_max))
 }
 
 /// Fetches from a consumer with a key, where `keys` are those of the entries from 1 on.
-fn fetch_in_order(log: &mut Log, count_max: u32, keys: &[u64]) -> Vec<(u64, u32)> {
+pub fn fetch_in_order(log: &mut Log, count_max: u32, keys: &[u64]) -> Vec<(u64, u32)> {
     let keys = Some(EntryKeys { header: "host".into(), first_sequence: 1, hashes: keys.to_vec() });
     handed_out(
         log,
@@ -80,7 +80,7 @@ fn settle(log: &mut Log, first_sequence: u64, count: u32, outcome: Outcome) {
 }
 
 /// Settles entries as nodes do from feature level 5 on.
-fn settle_waiting(log: &mut Log, first_sequence: u64, count: u32, outcome: Outcome) {
+pub fn settle_waiting(log: &mut Log, first_sequence: u64, count: u32, outcome: Outcome) {
     tell(log, Settlement { first_sequence, count, outcome: outcome.into(), waits: true, ..Settlement::default() });
 }
 
@@ -94,7 +94,7 @@ fn tell(log: &mut Log, settlement: Settlement) {
     assert!(matches!(log.answer(Command::ConsumerAck(ack)), CommandReply::Done(_)));
 }
 
-fn ready_ms(log: &Log) -> u64 {
+pub fn ready_ms(log: &Log) -> u64 {
     let name = "work".parse().unwrap();
     log.machine.consumer_ready_ms(room_id(ROOM), &"alice".parse().unwrap(), &name).unwrap()
 }
@@ -105,7 +105,7 @@ fn change(named: ConsumerSettings, next_sequence: u64, moves: bool) -> Command {
     Command::ConsumerPut(ConsumerPut { consumer, settings, next_sequence, keeps_unset, moves, ..Default::default() })
 }
 
-fn consumer(log: &Log) -> Consumer {
+pub fn consumer(log: &Log) -> Consumer {
     log.machine.consumers(room_id(ROOM), &"alice".parse().unwrap()).pop().unwrap()
 }
 

@@ -1,13 +1,17 @@
 //! `consumer dead` and `consumer retry`: messages that were set aside.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use unibus_client::{Client, DeadLetter, DeadLetters, Item};
 use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::DeadMessage;
+use unibus_proto::v1::explain_delivery_response::State;
 
 use super::mover::Mover;
-use super::{find, line, own_sequences, subjects_with};
+use super::{find, line, own_sequences, owner_flag, subjects_with};
 use crate::args::DeadCommand;
 use crate::commands::messages::sink::{Form, Sink};
 use crate::exit::{Failure, Result};
@@ -154,7 +158,10 @@ pub(super) async fn chosen_messages(
     step: &str,
 ) -> Result<Vec<DeadMessage>> {
     let mut dead = letters.list().await.during(step)?;
-    if let Some(other) = sequences.iter().find(|sequence| dead.iter().all(|dead| dead.sequence != **sequence)) {
+    let sequences: BTreeSet<u64> = sequences.iter().copied().collect();
+    if let Some(other) =
+        sequences.iter().find(|sequence| dead.binary_search_by_key(*sequence, |dead| dead.sequence).is_err())
+    {
         let message = format!("{step}: sequence {other} is not set aside as a dead letter; nothing was changed");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
     }
@@ -181,26 +188,54 @@ pub async fn retry(
 async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
     let step = format!("retry the dead letters of {name} in {subject}");
     let letters = letters(client, subject, name)?;
-    let mut retried = 0;
-    loop {
-        // The nodes list the dead sequences with the consumer, a part at a time.
-        let mut chosen = find(client, subject, name).await?.dead_sequences;
-        chosen.retain(|sequence| sequences.is_empty() || sequences.contains(sequence));
-        if chosen.is_empty() {
-            break;
-        }
-        retried += chosen.len() as u64;
-        letters.retry(&chosen).await.during(&step)?;
-    }
-    if retried < sequences.len() as u64 {
+    let wanted: BTreeSet<u64> = sequences.iter().copied().collect();
+    let dead = letters.list().await.during(&step)?.into_iter().map(|dead| dead.sequence);
+    let chosen: Vec<u64> = dead.filter(|sequence| wanted.is_empty() || wanted.contains(sequence)).collect();
+    letters.retry(&chosen).await.during(&step)?;
+    let retried = chosen.len() as u64;
+    if retried < wanted.len() as u64 {
         let message = format!(
             "only {retried} of the {} given messages were dead letters and will be delivered again; the others were \
              left unchanged",
-            sequences.len()
+            wanted.len()
         );
         return Err(Failure::local(message).during(step).remedy(format!("unibusctl consumer list {subject}")));
     }
     Ok(retried)
+}
+
+/// Delivers messages that wait for a retry now: those of the sequences, or all.
+pub async fn hasten(
+    client: &Client,
+    rooms: &SubjectFilter,
+    name: &ConsumerName,
+    sequences: &[u64],
+    out: Output,
+) -> Result<()> {
+    for subject in &chosen_rooms(client, rooms, name, sequences).await? {
+        let step = format!("retry the waiting messages of {name} in {subject}");
+        let state = find(client, subject, name).await?;
+        let mut ranges = Vec::new();
+        for &sequence in sequences.iter().collect::<BTreeSet<_>>() {
+            let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
+            if !matches!(found.state(), State::Waiting | State::BehindKey) {
+                let message = format!("{step}: sequence {sequence} is not waiting for a retry; nothing was changed");
+                let remedy = format!("unibusctl explain {subject} {sequence} --consumer {name}{}", owner_flag(client));
+                return Err(Failure::local(message).remedy(remedy));
+            }
+            ranges.push(sequence..sequence + 1);
+        }
+        let retried = if sequences.is_empty() { u64::from(state.waiting) } else { ranges.len() as u64 };
+        ranges.extend(sequences.is_empty().then_some(state.acked_to..state.next_sequence));
+
+        let consumer = client.consumer(subject, name.clone());
+        for range in ranges {
+            consumer.hasten(Sequence(range.start)..Sequence(range.end)).await.during(&step)?;
+        }
+        let words = || line(rooms, subject, format!("{name}\t{} due now", count(retried, "message")));
+        out.either("consumer_retry", || json!({ "subject": subject.as_str(), "retried": retried }), words)?;
+    }
+    Ok(())
 }
 
 /// Acknowledges dead messages: those of the sequences, or all.

@@ -65,6 +65,9 @@ impl Fates {
             Some(_) => (String::new(), ""),
         };
         match self.missing {
+            _ if args.id.is_some() && !self.is_refused => {
+                format!("{}{input}   continues{from}: nothing is stored twice", again.line())
+            }
             Some((first, _)) if self.is_doubtful && self.is_refused => {
                 let subject = &args.subject;
                 format!(

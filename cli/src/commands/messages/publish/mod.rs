@@ -13,12 +13,12 @@ use tokio::io::BufReader;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::e2e::AckFuture;
-use unibus_client::{Message, PublisherBuilder, RoomPublisher, TokioPlatform};
+use unibus_client::{Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 
 use crate::again::Again;
-use crate::args::{Global, PubArgs};
+use crate::args::{Global, IdScope, PubArgs};
 use crate::body;
 use crate::exit::{Failure, Result};
 use crate::lines::{Decoded, LineError, Lines, find_too_long};
@@ -98,6 +98,8 @@ fn of_run(publisher: PublisherBuilder<TokioPlatform>, args: &PubArgs) -> Publish
     match (args.resume, &args.producer) {
         (Some(point), _) => publisher.resume(point),
         (None, Some(name)) => publisher.named(name),
+        // The ids recognise a repeated run.
+        (None, None) if args.id.is_some() => publisher,
         (None, None) => publisher.kept(PRODUCER_LIFETIME),
     }
 }
@@ -106,11 +108,31 @@ fn of_run(publisher: PublisherBuilder<TokioPlatform>, args: &PubArgs) -> Publish
 struct Flow {
     publisher: RoomPublisher,
     headers: Vec<(String, String)>,
+    ids: Option<Ids>,
     pace: Option<Pace>,
     receipts: mpsc::Sender<Sent>,
     tally: Arc<Mutex<Tally>>,
     collector: JoinHandle<Option<Failure>>,
     started: Instant,
+}
+
+/// The ids of a run's messages.
+struct Ids {
+    text: String,
+    is_numbered: bool,
+    is_room_wide: bool,
+}
+
+impl Ids {
+    fn of(args: &PubArgs) -> Option<Self> {
+        let is_room_wide = args.id_scope == Some(IdScope::Room);
+        Some(Self { text: args.id.clone()?, is_numbered: args.lines, is_room_wide })
+    }
+
+    fn of_line(&self, line: u64) -> MessageId {
+        let id = MessageId::new(if self.is_numbered { format!("{}/{line}", self.text) } else { self.text.clone() });
+        if self.is_room_wide { id.room_wide() } else { id }
+    }
 }
 
 /// A message in flight.
@@ -141,11 +163,13 @@ impl Flow {
         let (receipts, receiver) = mpsc::channel(PRODUCER_WINDOW as usize);
         let bar = (args.lines && out.err_tty && !out.json).then(Bar::new);
         let known = publisher.published_before();
-        let tally = Tally { is_repeated: args.producer.is_some() || args.resume.is_some(), known, ..Tally::default() };
+        let is_repeated = args.producer.is_some() || args.resume.is_some() || args.id.is_some();
+        let tally = Tally { is_repeated, known, ..Tally::default() };
         let tally = Arc::new(Mutex::new(tally));
         Self {
             publisher,
             headers: args.header.clone(),
+            ids: Ids::of(args),
             pace: args.rate.map(Pace::new),
             receipts,
             collector: tokio::spawn(collect(receiver, tally.clone(), bar)),
@@ -173,7 +197,7 @@ impl Flow {
             return Ended::Bad(Failure::usage("found no message: standard input is empty"));
         }
         if self.publisher.published_before() > 0 {
-            return Ended::Input;
+            return self.check_earlier(1, body).await.unwrap_or(Ended::Input);
         }
         tokio::select! {
             refused = self.send(1, vec![body]) => refused.unwrap_or(Ended::Input),
@@ -184,7 +208,9 @@ impl Flow {
     async fn publish_lines(&mut self, args: &PubArgs) -> Ended {
         let stdin = BufReader::with_capacity(READ_BYTES, Decoded::new(tokio::io::stdin()));
         let mut lines = Lines::new(stdin, BODY_BYTES_MAX);
-        let mut known = self.publisher.published_before();
+        let known = self.publisher.published_before();
+        let mut skipped = 0;
+        let mut last_skipped = None;
         let mut stop = std::pin::pin!(interrupted());
         loop {
             let line = tokio::select! {
@@ -196,12 +222,22 @@ impl Flow {
             let first = lines.number();
             let mut some = match line {
                 Ok(Some(_)) if args.from_line.is_some_and(|from| first < from) => continue,
-                Ok(Some(_)) if known > 0 => {
-                    known -= 1;
+                Ok(Some(line)) if skipped < known => {
+                    skipped += 1;
+                    last_skipped = Some(line);
+                    if skipped == known
+                        && let Some(differs) =
+                            self.check_earlier(skipped, last_skipped.take().unwrap_or_default()).await
+                    {
+                        return differs;
+                    }
                     continue;
                 }
                 Ok(Some(line)) => vec![line],
-                Ok(None) => return Ended::Input,
+                Ok(None) => {
+                    let Some(line) = last_skipped else { return Ended::Input };
+                    return self.check_earlier(skipped, line).await.unwrap_or(Ended::Input);
+                }
                 Err(LineError::TooLong { line, .. }) if args.from_line.is_some_and(|from| line < from) => continue,
                 Err(LineError::TooLong { line, .. }) if args.skip_long => {
                     lock(&self.tally).left_out.push(line);
@@ -233,6 +269,17 @@ impl Flow {
         }
     }
 
+    fn message(&self, body: Vec<u8>) -> Message {
+        self.headers.iter().fold(Message::new(body), |message, (name, value)| message.header(name, value))
+    }
+
+    /// Compares the last of `count` skipped messages with what an earlier run has stored. `Some` if the input differs.
+    async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<Ended> {
+        let error = self.publisher.check_earlier(count, &self.message(body)).await.err()?;
+        lock(&self.tally).known = 0;
+        Some(Ended::Bad(error.into()))
+    }
+
     /// Sends consecutive lines; `first` is the number of the first. `Some` if there is nothing more to send.
     async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<Ended> {
         if let Some(pace) = &mut self.pace {
@@ -241,15 +288,22 @@ impl Flow {
             }
         }
         let (sizes, at): (Vec<u64>, _) = (bodies.iter().map(|body| body.len() as u64).collect(), Instant::now());
-        let message = |body| {
-            let headers = self.headers.iter();
-            headers.fold(Message::new(body), |message, (name, value)| message.header(name, value))
+        let messages = bodies.into_iter().map(|body| self.message(body));
+        let submitted = match &self.ids {
+            Some(ids) => {
+                self.publisher.submit_with_ids((first..).map(|line| ids.of_line(line)).zip(messages).collect()).await
+            }
+            None => self.publisher.submit(messages.collect()).await,
         };
-        let receipts = match self.publisher.submit(bodies.into_iter().map(message).collect()).await {
+        let receipts = match submitted {
             Ok(receipts) => receipts,
             Err(error) => {
                 // Some of several messages that were sealed together may be stored.
-                let outcome = if sizes.len() > 1 { Outcome::Unknown } else { error.outcome };
+                let outcome = if sizes.len() > 1 && error.code != ErrorCode::VersionSkew {
+                    Outcome::Unknown
+                } else {
+                    error.outcome
+                };
                 let mut tally = lock(&self.tally);
                 (first..).zip(&sizes).for_each(|(line, _)| tally.fates.failed(line, error.code, outcome));
                 return Some(Ended::Bad(error.into()));

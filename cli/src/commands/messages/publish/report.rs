@@ -156,7 +156,7 @@ impl Report {
                     "sent_to_nodes": tally.sent.map(|(_, nodes)| nodes),
                     "left_out_lines": tally.left_out,
                     "producer": self.resume.producer().to_string(),
-                    "resume": (!self.is_done()).then(|| self.resume.to_string()),
+                    "resume": (!self.is_done() && args.id.is_none()).then(|| self.resume.to_string()),
                     "duration_ms": self.took.as_millis() as u64,
                     "longest_gap_ms": tally.longest_gap.as_millis() as u64,
                 }),

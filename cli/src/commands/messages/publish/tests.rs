@@ -32,6 +32,8 @@ fn args() -> PubArgs {
         header: Vec::new(),
         ttl: None,
         rate: None,
+        id: None,
+        id_scope: None,
         producer: None,
         resume: None,
     }

@@ -47,6 +47,15 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Writer(ROOM, "alice"), 42),
         (Key::KeyringDue(5, ROOM, [6; 32]), 43),
         (Key::TicketDue(5, ROOM, [6; 32], [5; 32]), 44),
+        (Key::MessageId(ROOM, [8; 16]), 45),
+        (Key::IdPage(ROOM, 2), 46),
+        (Key::RoomIds(ROOM), 47),
+        (Key::IdsDue(5, ROOM), 48),
+        (Key::SetAside(ROOM, "alice", "billing", 0, 7), 49),
+        (Key::Filter("alice", "billing", "jobs.>"), 50),
+        (Key::Sweep("alice", "billing", "jobs.>"), 51),
+        (Key::WorkDue("alice", "billing", 5, ROOM), 52),
+        (Key::LeftOut(ROOM, "alice", "billing"), 53),
     ]
 }
 

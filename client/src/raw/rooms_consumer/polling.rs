@@ -1,5 +1,5 @@
-//! One consumer over all rooms that a filter selects: a consumer of the same name in each of them. Order and positions
-//! are those of each room.
+//! A consumer over a filter in a cluster below feature level 9, which knows only consumers of single rooms. The worker
+//! creates those of later rooms, and asks each room for messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
+use super::is_gone;
 use crate::transport::platform::Platform;
-use crate::{Client, Consumer, Error, ErrorCode, Fetched, Start, TokioPlatform};
+use crate::{Client, Consumer, Error, ErrorCode, Fetched, Start};
 
 /// Interval at which new rooms are looked for, and longest time for which rooms are waited for at once.
 const LOOK: Duration = Duration::from_secs(2);
@@ -23,7 +24,7 @@ const WAITED_FOR_MAX: usize = 256;
 
 /// Consumers of one name in the rooms that a filter selects. Rooms that are created later get theirs when somebody
 /// fetches.
-pub struct RoomsConsumer<P: Platform = TokioPlatform> {
+pub(super) struct Polling<P: Platform> {
     client: Client<P>,
     filter: SubjectFilter,
     name: ConsumerName,
@@ -44,15 +45,9 @@ struct ServedRoom<P: Platform> {
     empty_at: Option<Duration>,
 }
 
-impl<P: Platform> Client<P> {
-    /// The consumers `name` of the rooms that `filter` selects and the caller may read, to read with. At least one must
-    /// exist: [`change_consumer`](Self::change_consumer) creates them. Nothing is sent yet.
-    ///
-    /// A room without the consumer gets it: it begins with the first message of a room that is newer than the oldest of
-    /// the consumers, and else with the next message.
-    pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
-        let (client, filter) = (self.clone(), filter.clone());
-        RoomsConsumer {
+impl<P: Platform> Polling<P> {
+    pub fn new(client: Client<P>, filter: SubjectFilter, name: ConsumerName) -> Self {
+        Self {
             client,
             filter,
             name,
@@ -63,13 +58,7 @@ impl<P: Platform> Client<P> {
             left_out: BTreeSet::new(),
         }
     }
-}
 
-impl<P: Platform> RoomsConsumer<P> {
-    /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer that
-    /// takes their results. Rooms with messages take turns. Returns `None` once `wait` has passed.
-    ///
-    /// Rooms that were removed, whose consumer was, or that the caller may not read any more, are left out.
     pub async fn fetch(
         &mut self,
         count_max: u32,
@@ -216,10 +205,4 @@ impl<P: Platform> RoomsConsumer<P> {
         drop(sender);
         first.await.ok()
     }
-}
-
-/// Returns whether a room, or its consumer, does not exist any more for the caller.
-pub(crate) fn is_gone(error: &Error) -> bool {
-    use ErrorCode::{ConsumerNotFound, Forbidden, RoomClosed, RoomNotFound};
-    matches!(error.code, RoomNotFound | RoomClosed | Forbidden | ConsumerNotFound)
 }

@@ -1,0 +1,268 @@
+//! Consumers over filters (`machine/src/consumer/filter.rs`). Each shard has its own copy of one, and an index of the
+//! rooms that have work for it.
+
+use std::time::Duration;
+
+use futures::future::{select_all, try_join_all};
+use tokio::task::yield_now;
+use unibus_machine::{Machine, Rows};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
+use unibus_proto::limits::FETCH_WAIT_MAX;
+use unibus_proto::log::{FilterChange, filter_change, proposal::Command};
+use unibus_proto::row::RoomRow;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::change_filter_request::Kind;
+use unibus_proto::v1::{
+    ChangeFilterRequest, ChangeFilterResponse, Consumer, FilterConsumer, FindWorkRequest, FindWorkResponse,
+    ListFiltersResponse,
+};
+use unibus_raft_store::env::{Env, Instant, now, sleep};
+
+use super::consumers::{STALENESS_CHECK, owner_and_name};
+use crate::service::{Caller, Failure, Outcome, Service};
+
+/// Rooms in one answer to a search for work.
+const ROOMS_MAX: usize = 32;
+/// Least time between two searches of a waiting worker, however many entries the shards apply.
+const SEARCH_PAUSE: Duration = Duration::from_millis(2);
+/// Consumers examined at a time.
+const PAGE: usize = 1_000;
+/// Longest wait for a change to reach all rooms of a shard, at 32,000 rooms a second.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A consumer over a filter.
+struct Named {
+    user: Handle,
+    name: ConsumerName,
+    filter: SubjectFilter,
+}
+
+impl Named {
+    fn selects(&self, room: &RoomRow) -> bool {
+        room.subject.parse().is_ok_and(|subject| self.filter.matches(&subject))
+    }
+
+    /// Returns whether a shard has a consumer of this name over this or a wider filter.
+    fn is_covered<R: Rows>(&self, machine: &Machine<R>) -> bool {
+        let found = machine.filter_consumers(&self.user, Some(&self.name));
+        found
+            .iter()
+            .filter_map(|found| found.filter.parse().ok())
+            .any(|wider: SubjectFilter| wider.covers(&self.filter))
+    }
+
+    fn not_found(&self, actor: &Handle) -> Failure {
+        let Self { user, name, filter } = self;
+        let has = if user == actor { "you have".into() } else { format!("{user} has") };
+        let message = format!("consumer {name}: {has} no consumer with that name in any room that matches {filter}");
+        Failure::new(ErrorCode::ConsumerNotFound, message)
+    }
+}
+
+impl<E: Env> Service<E> {
+    fn room_shards(&self) -> impl Iterator<Item = GroupId> {
+        self.shards().ids().filter(|group| !group.is_meta())
+    }
+
+    /// Returns whether every shard has a consumer of this name over this or a wider filter.
+    fn has_filter(&self, named: &Named) -> bool {
+        let has = |shard| self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered(machine)));
+        self.room_shards().all(has)
+    }
+
+    /// Creates, changes or removes a consumer over a filter in all shards.
+    pub async fn change_filter(&self, caller: &Caller, request: ChangeFilterRequest) -> Outcome<ChangeFilterResponse> {
+        let named =
+            Named { user: caller.user()?.0.clone(), name: request.name.parse()?, filter: request.filter.parse()? };
+        let kind = match request.kind() {
+            Kind::Put | Kind::Adopt => filter_change::Kind::Put,
+            Kind::Change => filter_change::Kind::Change,
+            Kind::Remove => filter_change::Kind::Remove,
+            Kind::Unspecified => return Err(Failure::invalid("kind: not set, expected put, adopt, change or remove")),
+        };
+        self.enable_work_queues("consumers over a filter").await?;
+        self.shards().barriers(self.room_shards()).await?;
+        if request.kind() == Kind::Adopt && self.has_filter(&named) {
+            return self.until_swept(&named).await.map(|()| ChangeFilterResponse {});
+        }
+
+        let model =
+            if kind == filter_change::Kind::Put { self.model(&named, &request.key_header).await? } else { None };
+        if request.kind() == Kind::Adopt && model.is_none() {
+            return Err(named.not_found(&named.user));
+        }
+        let change = FilterChange {
+            user: named.user.to_string(),
+            name: request.name,
+            filter: request.filter,
+            kind: kind.into(),
+            change: request.change,
+            key_header: request.key_header,
+            from_earliest: request.from_earliest,
+            model,
+        };
+        // All shards decide alike, so a refusal by the first one leaves all unchanged.
+        let propose = |shard| self.shards().propose_and_see(shard, Command::FilterChange(change.clone()));
+        try_join_all(self.room_shards().take(1).map(propose)).await?;
+        try_join_all(self.room_shards().skip(1).map(propose)).await?;
+        self.until_swept(&named).await.map(|()| ChangeFilterResponse {})
+    }
+
+    /// The oldest consumer of this name in the filter's rooms or over a narrower filter, from which a new one takes over.
+    /// Fails if one of them keeps an order by another key than `key_header`.
+    async fn model(&self, named: &Named, key_header: &str) -> Outcome<Option<FilterConsumer>> {
+        let mut oldest: Option<FilterConsumer> = None;
+        let mut note = |found: FilterConsumer| {
+            if !key_header.is_empty() && found.key_header != key_header {
+                return Err(Failure::invalid(format!(
+                    "cannot update consumer {}: the request names the key header {key_header:?}, but in {} the consumer \
+                     has the key header {:?}, and that setting cannot be changed; create another consumer",
+                    named.name, found.filter, found.key_header
+                )));
+            }
+            if oldest.as_ref().is_none_or(|oldest| found.created_ms < oldest.created_ms) {
+                oldest = Some(found);
+            }
+            Ok(())
+        };
+        for shard in self.room_shards() {
+            let replica = self.shards().group(shard)?;
+            let filters = replica.view(|machine| machine.filter_consumers(&named.user, Some(&named.name)));
+            let is_narrower = |found: &FilterConsumer| found.filter.parse().is_ok_and(|it| named.filter.covers(&it));
+            filters.into_iter().filter(is_narrower).try_for_each(&mut note)?;
+            let mut after = None;
+            loop {
+                after = replica.view(|machine| {
+                    let (page, last) = machine.consumer_page(after.as_ref(), PAGE);
+                    for (room, found) in page {
+                        let is_named = found.user == named.user.as_str() && found.name == named.name.as_str();
+                        if let Some(row) =
+                            is_named.then(|| machine.room(room)).flatten().filter(|row| named.selects(row))
+                        {
+                            note(as_model(row.subject, found))?;
+                        }
+                    }
+                    Ok::<_, Failure>(last)
+                })?;
+                if after.is_none() {
+                    break;
+                }
+                // Others may use the node between two pages.
+                yield_now().await;
+            }
+        }
+        Ok(oldest)
+    }
+
+    async fn until_swept(&self, Named { user, name, filter }: &Named) -> Outcome<()> {
+        let began = now::<E>();
+        for shard in self.room_shards() {
+            let replica = self.shards().group(shard)?;
+            while replica.view(|machine| machine.is_sweeping(user, name, filter)) {
+                if began.elapsed() > SWEEP_TIMEOUT {
+                    let message =
+                        format!("consumer {name}: the change has not reached all rooms of {filter} yet; it goes on");
+                    return Err(Failure::new(ErrorCode::OutcomeUnknown, message));
+                }
+                replica.wait_applied(replica.applied_index() + 1, STALENESS_CHECK).await.ok();
+            }
+        }
+        Ok(())
+    }
+
+    /// The caller's consumers over filters, also those that an interrupted change has left in only some shards.
+    pub async fn list_filters(&self, caller: &Caller) -> Outcome<ListFiltersResponse> {
+        let (user, _) = caller.user()?;
+        self.shards().barriers(self.room_shards()).await?;
+        let mut consumers = Vec::new();
+        for shard in self.room_shards() {
+            consumers.extend(self.shards().group(shard)?.view(|machine| machine.filter_consumers(user, None)));
+        }
+        consumers.sort_by(|one, other| (&one.name, &one.filter).cmp(&(&other.name, &other.filter)));
+        consumers.dedup_by(|one, other| (&one.name, &one.filter) == (&other.name, &other.filter));
+        Ok(ListFiltersResponse { consumers })
+    }
+
+    /// Finds rooms that have work for a consumer over a filter; waits for one if there is none. It writes nothing.
+    pub async fn find_work(&self, caller: &Caller, request: FindWorkRequest) -> Outcome<FindWorkResponse> {
+        let (actor, _) = caller.user()?;
+        let (user, name) = owner_and_name(actor, &request.name)?;
+        let named = Named { user, name, filter: request.filter.parse()? };
+        let ends = now::<E>() + Duration::from_millis(request.wait_ms).min(FETCH_WAIT_MAX);
+        let replicas = self.room_shards().map(|shard| self.shards().group(shard)).collect::<Result<Vec<_>, _>>()?;
+        let _waiters: Vec<_> = replicas.iter().map(|replica| replica.await_commits()).collect();
+        let mut is_current = false;
+        loop {
+            let applied: Vec<u64> = replicas.iter().map(|replica| replica.applied_index()).collect();
+            let (room_ids, pause) = self.search(actor, &named)?;
+            if !room_ids.is_empty() {
+                return Ok(FindWorkResponse { room_ids });
+            }
+            let has_filter = self.has_filter(&named);
+            // This node may lag: it says that there is nothing only once it has all that was committed.
+            if !is_current && (request.wait_ms == 0 || !has_filter) {
+                self.shards().barriers(self.room_shards()).await?;
+                is_current = true;
+                continue;
+            }
+            if !has_filter {
+                return Err(named.not_found(actor));
+            }
+            let left = ends.saturating_duration_since(now::<E>());
+            if left.is_zero() {
+                return Ok(FindWorkResponse::default());
+            }
+            self.shards().check_current("find work", |group| !group.is_meta())?;
+            sleep::<E>(SEARCH_PAUSE).await;
+            let patience = pause.min(left).min(STALENESS_CHECK);
+            let waits =
+                replicas.iter().zip(applied).map(|(replica, at)| Box::pin(replica.wait_applied(at + 1, patience)));
+            select_all(waits).await.0.ok();
+        }
+    }
+
+    /// The rooms whose work has waited longest, and the time until the next one has.
+    fn search(&self, actor: &Handle, named: &Named) -> Outcome<(Vec<bytes::Bytes>, Duration)> {
+        let mut ready = Vec::new();
+        let mut pause = STALENESS_CHECK;
+        for shard in self.room_shards() {
+            let estimate_ms = self.shards().log_time_now(shard);
+            self.shards().group(shard)?.view(|machine| {
+                let now_ms = estimate_ms.max(machine.log_time());
+                let until_ms = now_ms + STALENESS_CHECK.as_millis() as u64;
+                let wanted = |room| may_work_in(machine, room, actor, named);
+                for (due_ms, room) in machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_MAX, wanted) {
+                    match due_ms.saturating_sub(now_ms) {
+                        0 => ready.push((due_ms, room)),
+                        ms => pause = pause.min(Duration::from_millis(ms)),
+                    }
+                }
+            });
+        }
+        ready.sort_unstable();
+        ready.truncate(ROOMS_MAX);
+        // Ids ascend with the time of creation, so each round takes the rooms in the same order.
+        ready.sort_unstable_by_key(|(_, room)| *room);
+        Ok((ready.into_iter().map(|(_, room)| room.to_bytes()).collect(), pause))
+    }
+}
+
+/// Returns whether the filter selects a room, and `actor` may fetch from its consumer there.
+fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &Named) -> bool {
+    let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
+    if !readable(&named.user).is_some_and(|(row, _)| named.selects(&row)) {
+        return false;
+    }
+    let is_shared = || {
+        let users = machine.consumer_shared_with(room, &named.user, &named.name);
+        users.is_some_and(|users| users.iter().any(|user| user == actor.as_str()))
+    };
+    *actor == named.user || readable(actor).is_some_and(|(_, may)| may.manage || is_shared())
+}
+
+/// A room's consumer as the model of one over a filter. The pause of one room is not meant for the others.
+fn as_model(subject: String, consumer: Consumer) -> FilterConsumer {
+    let Consumer { name, settings, key_header, created_ms, .. } = consumer;
+    FilterConsumer { filter: subject, name, settings, key_header, created_ms, ..FilterConsumer::default() }
+}

@@ -1,0 +1,120 @@
+//! `explain --consumer`: the reason why a consumer does or does not deliver a message.
+
+use serde_json::json;
+use unibus_client::Client;
+use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::explain_delivery_response::State;
+use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
+
+use super::{dead, owner_flag};
+use crate::exit::Result;
+use crate::output::{Output, thousands};
+use crate::session::During;
+use crate::time::{now_ms, rfc3339};
+
+/// Messages that may wait for a retry or for their key before a consumer delivers no new ones.
+const WAITING_MAX: u32 = 1_024;
+
+/// Prints the state of a message in a consumer, and what changes it.
+pub async fn explain(
+    client: &Client,
+    (subject, name): (&Subject, &ConsumerName),
+    sequence: u64,
+    out: Output,
+) -> Result<()> {
+    let step = format!("explain message {sequence} of {subject} for consumer {name}");
+    let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
+    let head = client.room(subject).await.during(&step)?.head;
+    let named = format!("{subject} {name}{}", owner_flag(client));
+    let (state, words) = match sequence > head {
+        true => ("absent", format!("the room ends at sequence {head}")),
+        false => in_words(&found, sequence, &named),
+    };
+    let value = || {
+        json!({
+            "subject": subject.as_str(),
+            "sequence": sequence,
+            "consumer": name.as_str(),
+            "state": state,
+            "deliveries": found.deliveries,
+            "due": (found.due_ms > 0).then(|| rfc3339(found.due_ms)),
+            "behind_sequence": (found.behind_sequence > 0).then_some(found.behind_sequence),
+            "words": words,
+        })
+    };
+    out.either("explain_delivery", value, || format!("{state}: {words}"))
+}
+
+/// The state's name and its explanation. `named` stands for the consumer in commands.
+fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'static str, String) {
+    let consumer = found.consumer.clone().unwrap_or_default();
+    let deliveries = found.deliveries;
+    let due = rfc3339(found.due_ms);
+    let is_due = found.due_ms <= now_ms();
+    let or_ready = |is_new| obstacle(&consumer, is_new, named).unwrap_or_else(|| "it needs a running worker".into());
+    match found.state() {
+        State::New => {
+            let before = thousands(sequence.saturating_sub(consumer.next_sequence));
+            (
+                "new",
+                format!("it has not been delivered yet, and {before} new entries come before it; {}", or_ready(true)),
+            )
+        }
+        State::Held if is_due => {
+            ("waiting", format!("the worker of delivery {deliveries} did not finish it by {due}; {}", or_ready(false)))
+        }
+        State::Held => ("held", format!("a worker has it until {due}, as delivery {deliveries}")),
+        State::Waiting if is_due => ("waiting", format!("its next delivery is due; {}", or_ready(false))),
+        State::Waiting => (
+            "waiting",
+            format!(
+                "it was returned, and is due again at {due}. To deliver it now: unibusctl consumer retry {named} {sequence} --waiting"
+            ),
+        ),
+        State::BehindKey => {
+            let first = found.behind_sequence;
+            (
+                "behind_key",
+                format!(
+                    "message {first} has the same value of the header {:?}, and is not finished",
+                    consumer.key_header
+                ),
+            )
+        }
+        State::Dead => {
+            let reason =
+                dead::reason(&DeadMessage { deliveries, reason: found.reason.clone(), ..DeadMessage::default() });
+            (
+                "dead",
+                format!(
+                    "it is a dead letter ({reason:?}). To deliver it again: unibusctl consumer dead retry {named} {sequence}"
+                ),
+            )
+        }
+        State::Done => (
+            "done",
+            "it was acknowledged, or it holds no job, or the consumer began after it or was reset past it".into(),
+        ),
+        State::Deleted => ("deleted", "the room's retention or a purge has deleted it".into()),
+        State::Unspecified => ("unknown", "this version of unibusctl does not know its state; upgrade it".into()),
+    }
+}
+
+/// The reason why a consumer hands out no more messages, or no new ones.
+fn obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
+    let unacked_max = consumer.settings.unwrap_or_default().unacked_max;
+    if consumer.paused {
+        Some(format!("the consumer is paused. To resume it: unibusctl consumer resume {named}"))
+    } else if is_new && consumer.waiting >= WAITING_MAX {
+        Some(format!(
+            "{} messages wait for a retry or for their key, which holds back new ones",
+            thousands(consumer.waiting.into())
+        ))
+    } else if is_new && consumer.unacked - consumer.waiting >= unacked_max {
+        Some(format!("workers hold {unacked_max} messages, the limit that --unacked-max sets"))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,149 @@
+//! Consumers over filters. The cluster gives each matching room a consumer of the same name, also later rooms.
+
+use std::time::Duration;
+
+use unibus_proto::id::{ConsumerName, Handle, RoomId};
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1;
+use unibus_proto::v1::change_filter_request::Kind;
+use unibus_proto::v1::work_service_client::WorkServiceClient;
+
+use super::WORK_QUEUES_LEVEL;
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode};
+
+unary!(wait change_filter, WorkServiceClient, change_filter, v1::ChangeFilterRequest, v1::ChangeFilterResponse);
+unary!(read list_filters, WorkServiceClient, list_filters, v1::ListFiltersRequest, v1::ListFiltersResponse);
+unary!(wait find_work, WorkServiceClient, find_work, v1::FindWorkRequest, v1::FindWorkResponse);
+
+/// The changes to a consumer over a filter. The default changes nothing.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct ConsumerUpdate {
+    change: v1::ConsumerChange,
+    key_header: String,
+    from_earliest: bool,
+}
+
+impl ConsumerUpdate {
+    /// Changes the settings that are not 0.
+    pub fn settings(mut self, settings: v1::ConsumerSettings) -> Self {
+        self.change.settings = Some(settings);
+        self
+    }
+
+    /// Stops the deliveries, or lets them go on.
+    pub fn paused(mut self, paused: bool) -> Self {
+        self.change.paused = Some(paused);
+        self
+    }
+
+    /// Lets these users work with the consumer too, in place of those who could before.
+    pub fn share_with(mut self, users: &[Handle]) -> Self {
+        self.change.sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
+        self
+    }
+
+    /// Makes a new consumer keep messages in order by the value of this header.
+    pub fn key(self, header: &str) -> Self {
+        Self { key_header: header.into(), ..self }
+    }
+
+    /// Makes a new consumer read the rooms that exist already from their first message, and not after their newest.
+    pub fn earliest(self, from_earliest: bool) -> Self {
+        Self { from_earliest, ..self }
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// Creates or changes a consumer over a filter. Each stored room that the filter selects and that the user may read
+    /// gets a consumer of this name; later rooms have it from their first message on. Consumers that exist already keep
+    /// their positions. Safe to repeat, and to be repeated after an error, which may leave some rooms unchanged.
+    ///
+    /// `VERSION_SKEW`: the cluster is below feature level 9, and nothing was changed.
+    pub async fn put_filter_consumer(
+        &self,
+        filter: &SubjectFilter,
+        name: &ConsumerName,
+        update: ConsumerUpdate,
+    ) -> Result<(), Error> {
+        self.change_filter(Kind::Put, filter, name, update).await
+    }
+
+    /// Like [`put_filter_consumer`](Self::put_filter_consumer), but creates nothing.
+    pub async fn update_filter_consumer(
+        &self,
+        filter: &SubjectFilter,
+        name: &ConsumerName,
+        update: ConsumerUpdate,
+    ) -> Result<(), Error> {
+        self.change_filter(Kind::Change, filter, name, update).await
+    }
+
+    /// Removes the consumers of a name from the rooms of a filter, and those over this or narrower filters. None is no
+    /// error.
+    pub async fn remove_filter_consumer(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<(), Error> {
+        self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
+    }
+
+    /// The user's consumers over filters; none if the node is too old to know them.
+    pub async fn filter_consumers(&self) -> Result<Vec<v1::FilterConsumer>, Error> {
+        match self.core.list_filters(&self.core.target(Target::Any), v1::ListFiltersRequest {}).await {
+            Err(error) if error.code == ErrorCode::VersionSkew => Ok(Vec::new()),
+            listed => Ok(listed?.consumers),
+        }
+    }
+
+    /// Turns consumers of single rooms into one over a filter, unless there is one. Returns false if the cluster is below
+    /// feature level 9.
+    pub(crate) async fn adopt_filter(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<bool, Error> {
+        if self.consumers_of.is_some() {
+            return Ok(true);
+        }
+        match self.change_filter(Kind::Adopt, filter, name, ConsumerUpdate::default()).await {
+            Err(error) if error.code == ErrorCode::VersionSkew => Ok(false),
+            adopted => adopted.map(|()| true),
+        }
+    }
+
+    /// Waits for rooms in which a fetch probably finds a message.
+    pub(crate) async fn find_work(
+        &self,
+        filter: &SubjectFilter,
+        name: &ConsumerName,
+        wait: Duration,
+    ) -> Result<Vec<RoomId>, Error> {
+        let wait = wait.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
+        let wait_ms = wait.as_micros().div_ceil(1_000) as u64;
+        let request = v1::FindWorkRequest { filter: filter.to_string(), name: self.consumer_name(name), wait_ms };
+        let found = self.core.find_work(&self.core.target(Target::Any), request).await?;
+        Ok(found.room_ids.iter().filter_map(|id| RoomId::from_bytes(id).ok()).collect())
+    }
+
+    async fn change_filter(
+        &self,
+        kind: Kind,
+        filter: &SubjectFilter,
+        name: &ConsumerName,
+        update: ConsumerUpdate,
+    ) -> Result<(), Error> {
+        if let Some(user) = self.consumers_of() {
+            let message =
+                format!("consumer {name} of {user}: only {user} can change it for a whole filter; name a room");
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        // A new node would wait for the old ones before it says so.
+        self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "keep a consumer over a filter").await?;
+        let request = v1::ChangeFilterRequest {
+            filter: filter.to_string(),
+            name: name.to_string(),
+            kind: kind.into(),
+            change: Some(update.change),
+            key_header: update.key_header,
+            from_earliest: update.from_earliest,
+        };
+        self.core.change_filter(&self.core.target(Target::Any), request).await.map(drop)
+    }
+}

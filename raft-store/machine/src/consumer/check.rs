@@ -1,0 +1,63 @@
+//! The invariants of consumers.
+
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, UNACKED_MAX};
+use unibus_proto::row::RoomRow;
+
+use super::cursor::{Cursor, FAILURES_MAX, WAITING_MAX};
+use super::unacked::end;
+use super::{ConsumerId, dead, due, filter, in_range};
+use crate::apply::Machine;
+use crate::invariants::{count, each_row, ensure};
+use crate::key::{Key, ordinal, range_of_kind};
+use crate::room::closing;
+use crate::rows::{self, Rows};
+
+pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
+    let rows = &machine.rows;
+    let (mut set_aside, mut indexed) = (0, 0);
+    for (id, row) in in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
+        indexed += u64::from(row.due_ms != 0);
+        let checked = one(rows, &id, &Cursor::of(row, machine.log_time()));
+        set_aside += checked.map_err(|why| format!("consumer {} of {}: {why}", id.name, id.user))?;
+    }
+    each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
+        let Key::Room(id) = key else { return Ok(()) };
+        if closing::is_closed(&room) {
+            set_aside += count(rows, &[&[ordinal::SET_ASIDE], &id.0[..]].concat());
+        }
+        filter::check(rows, id, &room)
+    })?;
+    let found = [ordinal::SET_ASIDE, ordinal::WORK_DUE].map(|kind| count(rows, &[kind]));
+    ensure(found == [set_aside, indexed], || {
+        format!("{found:?} rows of dead letters and of the index, but consumers have {set_aside} and {indexed}")
+    })
+}
+
+/// Checks that runs ascend without overlap up to what was handed out, and that their number is within the limits.
+/// Returns the number of rows that the consumer has set aside.
+fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+    let room: RoomRow = rows::get(rows, &Key::Room(id.room)).ok_or("its room is not there")?;
+    let (row, unacked) = (&cursor.row, &cursor.unacked);
+    let mut at = 0;
+    for run in unacked.runs() {
+        let ascends = run.count > 0 && run.first_sequence >= at && end(run) <= row.next_sequence;
+        ensure(ascends, || "its runs do not ascend to what was handed out".into())?;
+        at = end(run);
+    }
+    // Dead entries that are tried again add to those that are held or wait.
+    let is_within = unacked.count(false) <= UNACKED_MAX + WAITING_MAX + DEAD_MAX
+        && unacked.count(true) <= DEAD_MAX
+        && dead::count(row.dead) <= DEAD_LETTERS_MAX;
+    ensure(is_within, || "more is unacknowledged or dead than may be".into())?;
+    let reasons = row.failures.iter().filter(|failure| !failure.reason.is_empty()).count();
+    ensure(reasons <= FAILURES_MAX, || "more reasons than are kept".into())?;
+    ensure(unacked.runs().iter().all(|run| !(run.dead && run.waits)), || {
+        "what is dead waits for another delivery".into()
+    })?;
+    if closing::is_closed(&room) {
+        // Its rows are being deleted.
+        return Ok(0);
+    }
+    due::check(rows, id, cursor, &room)?;
+    dead::check(rows, id, cursor)
+}

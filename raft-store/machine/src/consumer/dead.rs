@@ -1,0 +1,278 @@
+//! Dead letters, from feature level 9 on. Each is a row of its own, because every fetch and settlement rewrites the
+//! consumer's row. The rows lie on three shelves: the dead letters; those that are tried again, until the consumer's row
+//! has space for them; and the reasons of entries that die when their next delivery is due.
+//!
+//! [`Cursor`] still marks entries as dead in its runs. [`put_aside`] then moves them to their shelf, and so also moves
+//! the dead letters of a consumer from an earlier level.
+
+use std::ops::Range;
+
+use unibus_proto::row::{ConsumerRow, DeadRow, FailureRow, RoomRow, ShelfRow, UnackedRun};
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
+
+use super::ConsumerId;
+use super::cursor::{Cursor, REASON_CHARS_MAX, WAITING_MAX};
+use super::unacked::end;
+use crate::key::Key;
+use crate::mutants;
+use crate::rows::{self, Rows};
+
+/// Rows that one command deletes or skips on its own account.
+const ROWS_MAX: usize = 1_024;
+const ALL: Range<u64> = 0..u64::MAX;
+
+/// A kind of rows that a consumer has set aside. The numbers are part of their keys.
+#[derive(Clone, Copy)]
+pub(super) enum Shelf {
+    Dead = 0,
+    Revived = 1,
+    Reasons = 2,
+}
+
+impl Shelf {
+    fn key(self, id: &ConsumerId, sequence: u64) -> Key<'_> {
+        Key::SetAside(id.room, id.user.as_str(), id.name.as_str(), self as u8, sequence)
+    }
+
+    /// The first `limit` rows within `range`.
+    pub(super) fn read<R: Rows>(
+        self,
+        rows: &R,
+        id: &ConsumerId,
+        range: Range<u64>,
+        limit: usize,
+    ) -> Vec<(u64, DeadRow)> {
+        let found = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), limit);
+        let decode = |(key, value): (bytes::Bytes, _)| match Key::parse(&key) {
+            Some(Key::SetAside(.., sequence)) => (sequence, rows::decode(&key, value)),
+            other => unreachable!("{other:?} among the dead letters"),
+        };
+        found.into_iter().map(decode).collect()
+    }
+
+    /// Like [`read`](Self::read), without a scan where `summary` shows that there are none.
+    pub(super) fn find<R: Rows>(
+        self,
+        rows: &R,
+        (id, summary): (&ConsumerId, Option<ShelfRow>),
+        range: Range<u64>,
+        limit: usize,
+    ) -> Vec<(u64, DeadRow)> {
+        let ShelfRow { first_sequence, end_sequence, .. } = summary.unwrap_or_default();
+        let range = range.start.max(first_sequence)..range.end.min(end_sequence);
+        if range.is_empty() || limit == 0 { Vec::new() } else { self.read(rows, id, range, limit) }
+    }
+
+    /// Removes and returns the first `limit` rows within `range`.
+    fn take<R: Rows>(
+        self,
+        rows: &mut R,
+        (id, summary): (&ConsumerId, &mut Option<ShelfRow>),
+        range: Range<u64>,
+        limit: usize,
+    ) -> Vec<(u64, DeadRow)> {
+        let taken = self.find(rows, (id, *summary), range, limit);
+        let (Some(shelf), Some((first, _)), Some((last, _))) = (summary.as_mut(), taken.first(), taken.last()) else {
+            return taken;
+        };
+        taken.iter().for_each(|(sequence, _)| rows::delete(rows, &self.key(id, *sequence)));
+        shelf.count -= taken.len() as u32;
+        if shelf.count == 0 {
+            *summary = None;
+        } else if *first == shelf.first_sequence {
+            shelf.first_sequence = self.read(rows, id, last + 1..u64::MAX, 1)[0].0;
+        }
+        taken
+    }
+
+    fn put<R: Rows>(
+        self,
+        rows: &mut R,
+        (id, summary): (&ConsumerId, &mut Option<ShelfRow>),
+        sequence: u64,
+        row: &DeadRow,
+    ) {
+        rows::put(rows, &self.key(id, sequence), row);
+        let shelf = summary.get_or_insert(ShelfRow { first_sequence: sequence, ..ShelfRow::default() });
+        shelf.count += 1;
+        shelf.first_sequence = shelf.first_sequence.min(sequence);
+        shelf.end_sequence = shelf.end_sequence.max(sequence + 1);
+    }
+}
+
+/// The number of rows on a shelf.
+pub(super) fn count(summary: Option<ShelfRow>) -> u32 {
+    summary.map_or(0, |shelf| shelf.count)
+}
+
+/// Moves the cursor's dead entries and reasons to their shelves, and fills it up with entries that are tried again.
+pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+    for run in cursor.unacked.runs().iter().filter(|run| run.dead).copied().collect::<Vec<_>>() {
+        cursor.unacked.take(run.first_sequence, end(&run));
+        for sequence in run.first_sequence..end(&run) {
+            let failure = cursor.row.failures.iter().find(|failure| failure.sequence == sequence);
+            let reason = failure.map(|failure| reason_of(rows, id, failure)).unwrap_or_default();
+            let failed_ms = failure.map_or(cursor.now, |failure| failure.at_ms);
+            let dead = DeadRow { deliveries: run.deliveries, key: run.key, reason, failed_ms };
+            Shelf::Dead.put(rows, (id, &mut cursor.row.dead), sequence, &dead);
+        }
+    }
+
+    for mut failure in std::mem::take(&mut cursor.row.failures) {
+        let key = Shelf::Reasons.key(id, failure.sequence);
+        if !cursor.is_given_up(failure.sequence) {
+            if rows::exists(rows, &key) {
+                rows::delete(rows, &key);
+            }
+            continue;
+        }
+        if !failure.reason.is_empty() {
+            rows::put(rows, &key, &DeadRow { reason: std::mem::take(&mut failure.reason), ..DeadRow::default() });
+        }
+        cursor.row.failures.push(failure);
+    }
+
+    let space = WAITING_MAX.saturating_sub(cursor.unacked.waiting()) as usize;
+    for (sequence, revived) in Shelf::Revived.take(rows, (id, &mut cursor.row.revived), ALL, space) {
+        let run = UnackedRun { first_sequence: sequence, count: 1, key: revived.key, ..UnackedRun::default() };
+        if !mutants::is(mutants::REVIVED_DROPPED) {
+            cursor.unacked.put(UnackedRun { due_ms: cursor.now, waits: true, ..run });
+        }
+    }
+}
+
+fn reason_of<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow) -> String {
+    if !failure.reason.is_empty() {
+        return failure.reason.clone();
+    }
+    rows::get::<DeadRow>(rows, &Shelf::Reasons.key(id, failure.sequence)).unwrap_or_default().reason
+}
+
+/// Applies a settlement to the dead letters: an acknowledgement drops them, and a failure has them tried again.
+pub(super) fn settle<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, settlement: &Settlement) {
+    let range = settlement.first_sequence..settlement.first_sequence.saturating_add(settlement.count.max(1).into());
+    match settlement.outcome() {
+        Outcome::Ack => {
+            Shelf::Dead.take(rows, (id, &mut row.dead), range.clone(), usize::MAX);
+            Shelf::Revived.take(rows, (id, &mut row.revived), range, usize::MAX);
+        }
+        Outcome::Nak => {
+            for (sequence, dead) in Shelf::Dead.take(rows, (id, &mut row.dead), range, usize::MAX) {
+                // After a reset, the consumer has yet to reach the later ones.
+                if sequence < row.next_sequence {
+                    let revived = DeadRow { key: dead.key, ..DeadRow::default() };
+                    Shelf::Revived.put(rows, (id, &mut row.revived), sequence, &revived);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Keeps the reason of an entry that was dead already: its worker reported after its time had run out.
+pub(super) fn note<R: Rows>(
+    rows: &mut R,
+    id: &ConsumerId,
+    cursor: &Cursor,
+    FailureReason { sequence, reason }: &FailureReason,
+) {
+    let found = Shelf::Dead.find(rows, (id, cursor.row.dead), *sequence..sequence.saturating_add(1), 1).pop();
+    if let Some((_, dead)) = found.filter(|(_, dead)| dead.reason.is_empty()) {
+        let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        rows::put(rows, &Shelf::Dead.key(id, *sequence), &DeadRow { reason, ..dead });
+    }
+}
+
+/// Forgets dead letters that retention has deleted, and counts them as missed unless their time to live was over.
+pub(super) fn forget_below<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
+    let mut gone = Shelf::Dead.take(rows, (id, &mut row.dead), 0..room.floor, ROWS_MAX);
+    gone.extend(Shelf::Revived.take(rows, (id, &mut row.revived), 0..room.floor, ROWS_MAX));
+    // The cursor counts those that it has yet to reach.
+    let missed_below = room.floor.saturating_sub(room.expired).min(row.next_sequence);
+    row.missed += gone.iter().filter(|(sequence, _)| *sequence < missed_below).count() as u64;
+}
+
+/// Moves a consumer past the dead letters at its position, which lie ahead of it after a reset. Returns the next dead
+/// letter that it must not hand out.
+pub(super) fn skip<R: Rows>(rows: &R, id: &ConsumerId, row: &mut ConsumerRow) -> u64 {
+    let ahead = Shelf::Dead.find(rows, (id, row.dead), row.next_sequence..u64::MAX, ROWS_MAX);
+    for (at, (sequence, _)) in ahead.into_iter().enumerate() {
+        if sequence > row.next_sequence || at + 1 == ROWS_MAX {
+            return sequence;
+        }
+        row.next_sequence += 1;
+    }
+    u64::MAX
+}
+
+/// Prepares the move of a consumer to `next_sequence`. A reset (`clears`) keeps all dead letters and no retries; any
+/// other move hands out everything from there on.
+pub(super) fn before_move<R: Rows>(
+    rows: &mut R,
+    id: &ConsumerId,
+    row: &mut ConsumerRow,
+    next_sequence: u64,
+    clears: bool,
+) {
+    let from = if clears { 0 } else { next_sequence };
+    Shelf::Revived.take(rows, (id, &mut row.revived), from..u64::MAX, usize::MAX);
+    if !clears {
+        Shelf::Dead.take(rows, (id, &mut row.dead), next_sequence..u64::MAX, usize::MAX);
+    }
+}
+
+/// Deletes all that a consumer has set aside.
+pub(super) fn delete_all<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
+    Shelf::Dead.take(rows, (id, &mut row.dead), ALL, usize::MAX);
+    Shelf::Revived.take(rows, (id, &mut row.revived), ALL, usize::MAX);
+    for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
+        rows::delete(rows, &Shelf::Reasons.key(id, failure.sequence));
+    }
+}
+
+/// The first `limit` dead letters of a consumer within `range`, whether they are in its row or on the shelf.
+pub(super) fn list<R: Rows>(
+    rows: &R,
+    id: &ConsumerId,
+    row: &ConsumerRow,
+    range: Range<u64>,
+    limit: usize,
+) -> Vec<DeadMessage> {
+    let in_row = |sequence: u64, deliveries: u32| {
+        let failure = row.failures.iter().find(|failure| failure.sequence == sequence).cloned().unwrap_or_default();
+        DeadMessage { sequence, deliveries, reason: failure.reason, failed_ms: failure.at_ms }
+    };
+    let runs = row.unacked.iter().filter(|run| run.dead);
+    let entries = runs.flat_map(|run| (run.first_sequence..end(run)).map(|sequence| (sequence, run.deliveries)));
+    let entries = entries.filter(|(sequence, _)| range.contains(sequence)).take(limit);
+    let mut found: Vec<_> = entries.map(|(sequence, deliveries)| in_row(sequence, deliveries)).collect();
+    // A consumer has its dead letters in only one of the two places.
+    for (sequence, dead) in Shelf::Dead.find(rows, (id, row.dead), range, limit) {
+        found.push(DeadMessage {
+            sequence,
+            deliveries: dead.deliveries,
+            reason: dead.reason,
+            failed_ms: dead.failed_ms,
+        });
+    }
+    found
+}
+
+/// Checks that a consumer's row sums up its shelves, and that no entry is in two places. Returns the rows on them.
+pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+    let mut all = 0;
+    for (shelf, summary) in [(Shelf::Dead, cursor.row.dead), (Shelf::Revived, cursor.row.revived)] {
+        let found = shelf.read(rows, id, ALL, usize::MAX);
+        let ShelfRow { count, first_sequence, end_sequence } = summary.unwrap_or_default();
+        let first = found.first().map_or(0, |(sequence, _)| *sequence);
+        if (found.len(), first) != (count as usize, first_sequence) {
+            return Err("its row does not sum up what it has set aside".into());
+        }
+        if found.iter().any(|(sequence, _)| *sequence >= end_sequence || cursor.unacked.find(*sequence).is_some()) {
+            return Err("an entry is both set aside and in a run, or beyond its shelf".into());
+        }
+        all += found.len() as u64;
+    }
+    Ok(all + cursor.row.failures.iter().filter(|failure| failure.reason.is_empty()).count() as u64)
+}

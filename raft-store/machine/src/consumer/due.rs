@@ -1,0 +1,115 @@
+//! The index of rooms that have work for a consumer over a filter. It has a row for each room in which a fetch would find
+//! something, under the log time from which on it would. So a worker asks each shard, and not each room.
+//!
+//! A consumer that has handed out all entries is not in the index. Its room then has the flag `wakes_consumers`, and the
+//! next message puts it back.
+
+use unibus_proto::id::{ConsumerName, Handle, RoomId};
+use unibus_proto::row::{ConsumerRow, RoomRow};
+
+use super::cursor::Cursor;
+use super::{ConsumerId, of_room};
+use crate::apply::Machine;
+use crate::key::Key;
+use crate::mutants;
+use crate::rows::{self, Rows};
+use crate::step::Step;
+
+/// Rows of the index that are read at a time.
+const PAGE: usize = 64;
+
+fn key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
+    Key::WorkDue(id.user.as_str(), id.name.as_str(), due_ms, id.room)
+}
+
+/// Moves a consumer to its place in the index. One that is due already keeps its place, unless it `has_had_its_turn`.
+pub(super) fn update<R: Rows>(
+    step: &mut Step<'_, R>,
+    id: &ConsumerId,
+    row: &mut ConsumerRow,
+    room: &mut RoomRow,
+    has_had_its_turn: bool,
+) {
+    if !row.is_indexed {
+        return;
+    }
+    let now = step.now().max(1);
+    let due_ms = match Cursor::of(row.clone(), now).ready_ms(room) {
+        u64::MAX => 0,
+        ready_ms if ready_ms <= now && (1..=now).contains(&row.due_ms) && !has_had_its_turn => row.due_ms,
+        ready_ms => ready_ms.max(now),
+    };
+    room.wakes_consumers |= row.next_sequence >= room.next_sequence;
+    if due_ms != row.due_ms {
+        remove(step.rows, id, row);
+        if due_ms != 0 {
+            step.rows.put(key(id, due_ms).encode(), Default::default());
+        }
+        row.due_ms = due_ms;
+    }
+}
+
+/// Takes a consumer out of the index.
+pub(super) fn remove<R: Rows>(rows: &mut R, id: &ConsumerId, row: &ConsumerRow) {
+    if row.due_ms != 0 {
+        rows::delete(rows, &key(id, row.due_ms));
+    }
+}
+
+/// Puts the consumers of a room that has got messages into the index.
+pub(crate) fn wake<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+    if !std::mem::take(&mut room.wakes_consumers) || mutants::is(mutants::WORK_NOT_INDEXED) {
+        return;
+    }
+    for (id, mut row) in of_room(step.rows, id, usize::MAX) {
+        let before = row.due_ms;
+        update(step, &id, &mut row, room, false);
+        if row.due_ms != before {
+            rows::put(step.rows, &id.key(), &row);
+        }
+    }
+}
+
+impl<R: Rows> Machine<R> {
+    /// The first `limit` rooms that are `wanted` and have work for a consumer over a filter by the log time `until_ms`,
+    /// each with the time from which on it has, the earliest first (shard).
+    pub fn rooms_with_work(
+        &self,
+        (user, name): (&Handle, &ConsumerName),
+        until_ms: u64,
+        limit: usize,
+        mut wanted: impl FnMut(RoomId) -> bool,
+    ) -> Vec<(u64, RoomId)> {
+        let bound = |ms| Key::WorkDue(user.as_str(), name.as_str(), ms, RoomId([0; 16])).encode();
+        let (mut from, to) = (bound(0), bound(until_ms.saturating_add(1)));
+        let mut found = Vec::new();
+        loop {
+            let page = self.rows.scan(&from, &to, PAGE);
+            for (key, _) in &page {
+                if let Some(Key::WorkDue(_, _, due_ms, room)) = Key::parse(key)
+                    && found.len() < limit
+                    && wanted(room)
+                {
+                    found.push((due_ms, room));
+                }
+            }
+            match page.last() {
+                Some((last, _)) if page.len() == PAGE && found.len() < limit => from = [&last[..], &[0]].concat(),
+                _ => return found,
+            }
+        }
+    }
+}
+
+/// Checks that a consumer with work is in the index, or will be with the room's next message.
+pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> Result<(), String> {
+    let ConsumerRow { is_indexed, due_ms, .. } = cursor.row;
+    if due_ms != 0 && !rows::exists(rows, &key(id, due_ms)) {
+        return Err("its row of the index is missing".into());
+    }
+    let is_late = due_ms == 0 || due_ms > cursor.now.max(1);
+    if is_indexed && is_late && cursor.ready_ms(room) == 0 && !room.wakes_consumers {
+        return Err("it has work, and is not due in the index".into());
+    }
+    Ok(())
+}

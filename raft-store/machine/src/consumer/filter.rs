@@ -1,0 +1,341 @@
+//! Consumers over a filter. Every shard has the filter's row, and gives each matching room that the user may read an
+//! ordinary consumer of that name: at once when the room is created or gets the user as a member, and otherwise by a
+//! *sweep* over all its rooms. A sweep follows each change of a filter and of the user's access. It looks at
+//! [`SWEEP_ROOMS`] rooms in the entry that begins it, and in each later tick.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ConsumerName, Handle, RoomId};
+use unibus_proto::limits::{FILTERS_MAX, FILTERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
+use unibus_proto::log::{FilterChange, filter_change::Kind};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::{ConsumerRow, FilterRow, RoomRow, SweepRow};
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject};
+
+use super::cursor::Cursor;
+use super::settings::{checked, checked_sharing, other_key, with_unset};
+use super::{ConsumerId, changing, delete, save};
+use crate::apply::Machine;
+use crate::fields::{at_most, invalid, parse, reject, require};
+use crate::key::{self, Key, ordinal};
+use crate::mutants;
+use crate::room::{access, closing, is_ephemeral, retention};
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+/// Rooms that one log entry sweeps, so that it cannot hold up the group.
+const SWEEP_ROOMS: usize = 2_000;
+
+/// The identity of a consumer over a filter, and of its sweep.
+#[derive(Clone)]
+struct FilterId {
+    user: Handle,
+    name: ConsumerName,
+    filter: SubjectFilter,
+}
+
+impl FilterId {
+    fn key(&self) -> Key<'_> {
+        Key::Filter(self.user.as_str(), self.name.as_str(), self.filter.as_str())
+    }
+
+    fn sweep_key(&self) -> Key<'_> {
+        Key::Sweep(self.user.as_str(), self.name.as_str(), self.filter.as_str())
+    }
+
+    fn of(key: &[u8]) -> Self {
+        let Some(Key::Filter(user, name, filter) | Key::Sweep(user, name, filter)) = Key::parse(key) else {
+            unreachable!("{key:?} among the filters")
+        };
+        let valid = "keys hold valid names";
+        Self {
+            user: user.parse().expect(valid),
+            name: name.parse().expect(valid),
+            filter: filter.parse().expect(valid),
+        }
+    }
+
+    fn in_room(&self, room: RoomId) -> ConsumerId {
+        ConsumerId { room, user: self.user.clone(), name: self.name.clone() }
+    }
+}
+
+/// The filters whose keys begin with these names: none, a user, or a user and a consumer's name.
+fn filters<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
+    let mut prefix = vec![ordinal::FILTER];
+    names.iter().for_each(|name| prefix.extend(name.bytes().chain([0])));
+    let (from, to) = key::range_of(&prefix);
+    let found = rows.scan(&from, &to, usize::MAX).into_iter();
+    found.map(|(key, value)| (FilterId::of(&key), rows::decode(&key, value))).collect()
+}
+
+/// Creates, changes or removes a consumer over a filter, and begins the sweep that does the same in its rooms.
+pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> Result<CommandReply, Reject> {
+    require(step.knows_work_queues(), || invalid("a consumer over a filter: this shard is below feature level 9"))?;
+    let id = FilterId { user: parse(&command.user)?, name: parse(&command.name)?, filter: parse(&command.filter)? };
+    let change = command.change.clone().unwrap_or_default();
+    checked(change.settings.unwrap_or_default())?;
+    change.sharing.as_ref().map_or(Ok(()), checked_sharing)?;
+    let kind = command.kind();
+    match kind {
+        Kind::Put => put(step, &id, &command)?,
+        Kind::Change | Kind::Remove => {}
+        Kind::Unspecified => return Err(invalid("a consumer over a filter: the kind of change is not set")),
+    }
+
+    let same_name = filters(step.rows, &[id.user.as_str(), id.name.as_str()]);
+    for (other, mut row) in same_name.into_iter().filter(|(other, _)| id.filter.covers(&other.filter)) {
+        if kind == Kind::Remove {
+            rows::delete(step.rows, &other.key());
+            continue;
+        }
+        row.settings = Some(with_unset(change.settings.unwrap_or_default(), row.settings.unwrap_or_default()));
+        row.paused = change.paused.unwrap_or(row.paused);
+        row.shared_with = change.sharing.clone().map_or(row.shared_with, |sharing| sharing.users);
+        rows::put(step.rows, &other.key(), &row);
+    }
+
+    // A sweep that is under way begins again, with both changes. Rooms are not spared a removal that has begun.
+    let earlier: SweepRow = rows::get(step.rows, &id.sweep_key()).unwrap_or_default();
+    let sweep = SweepRow {
+        change: Some(merged(change, earlier.change.unwrap_or_default())),
+        removes_before_ms: if kind == Kind::Remove { step.now() + 1 } else { earlier.removes_before_ms },
+        fills_gaps: kind == Kind::Put || earlier.fills_gaps && kind != Kind::Remove,
+        after_room: Default::default(),
+    };
+    let mut rooms_left = SWEEP_ROOMS;
+    run(step, &id, sweep, &mut rooms_left);
+    Ok(done())
+}
+
+/// Creates the row of a filter unless it exists.
+fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
+    at_most(command.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
+    if let Some(known) = rows::get::<FilterRow>(step.rows, &id.key()) {
+        let is_same = command.key_header.is_empty() || command.key_header == known.key_header;
+        return require(is_same, || other_key(&id.name, &known.key_header, &command.key_header));
+    }
+    let all = filters(step.rows, &[]);
+    let own = all.iter().filter(|(other, _)| other.user == id.user).count();
+    require(own < FILTERS_PER_USER_MAX && all.len() < FILTERS_MAX, || {
+        let message = format!(
+            "cannot create consumer {}: {} has {own} consumers over filters and the cluster has {}, but the limits are \
+             {FILTERS_PER_USER_MAX} and {FILTERS_MAX}; remove one",
+            id.name,
+            id.user,
+            all.len()
+        );
+        reject(ErrorCode::QuotaExceeded, message)
+    })?;
+
+    let model = command.model.clone().unwrap_or_default();
+    let row = FilterRow {
+        settings: Some(checked(model.settings.unwrap_or_default())?),
+        key_header: if command.key_header.is_empty() { model.key_header } else { command.key_header.clone() },
+        created_ms: if model.created_ms == 0 { step.now() } else { model.created_ms.min(step.now()) },
+        from_earliest: command.from_earliest,
+        paused: model.paused,
+        shared_with: model.shared_with,
+    };
+    rows::put(step.rows, &id.key(), &row);
+    Ok(())
+}
+
+fn merged(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChange {
+    ConsumerChange {
+        settings: Some(with_unset(later.settings.unwrap_or_default(), earlier.settings.unwrap_or_default())),
+        paused: later.paused.or(earlier.paused),
+        sharing: later.sharing.or(earlier.sharing),
+    }
+}
+
+/// Sweeps for the filters of those whose access has changed: they may read more rooms now.
+pub(crate) fn access_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
+    let user = match principal {
+        Principal::User(user) => Some(user.as_str()),
+        _ => None,
+    };
+    let mut rooms_left = SWEEP_ROOMS;
+    for (id, _) in filters(step.rows, user.as_slice()) {
+        let earlier: SweepRow = rows::get(step.rows, &id.sweep_key()).unwrap_or_default();
+        run(step, &id, SweepRow { after_room: Default::default(), ..earlier }, &mut rooms_left);
+    }
+}
+
+/// Continues the sweeps.
+pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+    let (from, to) = key::range_of_kind(ordinal::SWEEP);
+    let mut rooms_left = SWEEP_ROOMS;
+    for (key, value) in step.rows.scan(&from, &to, FILTERS_MAX) {
+        if rooms_left > 0 {
+            run(step, &FilterId::of(&key), rows::decode(&key, value), &mut rooms_left);
+        }
+    }
+}
+
+/// True if a tick has rooms to sweep.
+pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
+    let (from, to) = key::range_of_kind(ordinal::SWEEP);
+    !rows.scan(&from, &to, 1).is_empty()
+}
+
+/// Sweeps the next rooms, and keeps the sweep's row if more may be left.
+fn run<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
+    let (first, to) = key::range_of_kind(ordinal::ROOM);
+    let from = RoomId::from_bytes(&sweep.after_room).map_or(first, |room| key::after(&Key::Room(room)));
+    let page = step.rows.scan(&from, &to, *rooms_left);
+    let is_last = page.len() < *rooms_left;
+    *rooms_left -= page.len();
+    let same_name = filters(step.rows, &[id.user.as_str(), id.name.as_str()]);
+    for (key, value) in page {
+        let Some(Key::Room(room_id)) = Key::parse(&key) else { unreachable!("{key:?} among the rooms") };
+        let before: RoomRow = rows::decode(&key, value);
+        sweep.after_room = room_id.to_bytes();
+        if selects(&id.filter, &before) {
+            changing(step, (room_id, &before), |step, room| {
+                sweep_room(step, (&id.in_room(room_id), room), &sweep, &same_name)
+            });
+        }
+    }
+    if !is_last {
+        rows::put(step.rows, &id.sweep_key(), &sweep);
+    } else if rows::exists(step.rows, &id.sweep_key()) {
+        rows::delete(step.rows, &id.sweep_key());
+    }
+}
+
+fn sweep_room<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (&ConsumerId, &mut RoomRow),
+    sweep: &SweepRow,
+    same_name: &[(FilterId, FilterRow)],
+) {
+    let filter = narrowest(same_name, room);
+    let mut known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
+    if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms) {
+        delete(step, id, row);
+        retention::remind_of_work(step, (id.room, room));
+        leave_out(step, id, room);
+    }
+    if (sweep.fills_gaps || filter.is_none()) && rows::exists(step.rows, &id.left_out_key()) {
+        rows::delete(step.rows, &id.left_out_key());
+    }
+    let Some(known) = known else { return filter.into_iter().for_each(|filter| give(step, (id, room), filter)) };
+
+    let change = sweep.change.clone().unwrap_or_default();
+    let row = ConsumerRow {
+        settings: Some(with_unset(change.settings.unwrap_or_default(), known.settings.unwrap_or_default())),
+        paused: change.paused.unwrap_or(known.paused),
+        shared_with: change.sharing.map_or_else(|| known.shared_with.clone(), |sharing| sharing.users),
+        is_indexed: known.is_indexed || filter.is_some(),
+        ..known.clone()
+    };
+    if row != known {
+        save(step, id, Cursor::in_shard(row, step), room, false);
+    }
+}
+
+fn selects(filter: &SubjectFilter, room: &RoomRow) -> bool {
+    let is_matched = || room.subject.parse::<Subject>().is_ok_and(|subject| filter.matches(&subject));
+    !is_ephemeral(room) && !closing::is_closed(room) && is_matched()
+}
+
+/// The filter whose settings a room gets, among those of one user and name.
+fn narrowest<'a>(same_name: &'a [(FilterId, FilterRow)], room: &RoomRow) -> Option<&'a FilterRow> {
+    let selecting = same_name.iter().filter(|(id, _)| selects(&id.filter, room));
+    let narrowest = selecting.reduce(|best, other| if best.0.filter.covers(&other.0.filter) { other } else { best });
+    narrowest.map(|(_, row)| row)
+}
+
+/// True if a filter selects a room for the consumer.
+pub(super) fn is_selected<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
+    narrowest(&filters(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
+}
+
+/// Keeps the filters from bringing back a consumer that was removed from one room, until one of them is put again.
+pub(super) fn leave_out<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
+    if is_selected(step.rows, id, room) {
+        step.rows.put(id.left_out_key().encode(), Default::default());
+    }
+}
+
+/// Gives a room the consumers of the filters that select it: those of all users in a new room, or those of a new member.
+pub(crate) fn admit<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow), member: Option<&Handle>) {
+    if !step.knows_work_queues() || mutants::is(mutants::LATE_ROOM_IGNORED) {
+        return;
+    }
+    let all = filters(step.rows, member.map(Handle::as_str).as_slice());
+    for same_name in all.chunk_by(|(one, _), (other, _)| (&one.user, &one.name) == (&other.user, &other.name)) {
+        let id = same_name[0].0.in_room(room_id);
+        let Some(filter) = narrowest(same_name, room) else { continue };
+        if !rows::exists(step.rows, &id.key()) {
+            give(step, (&id, room), filter);
+        }
+    }
+}
+
+/// Creates the consumer of a filter in a room, if its user may read the room.
+fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
+    let may = access::in_room(step.rows, id.room, room, id.user.as_str());
+    if !may.subscribe || rows::exists(step.rows, &id.left_out_key()) {
+        return;
+    }
+    let has_messages = room.next_sequence > room.roster_height + 1;
+    let takes_earlier = has_messages && (filter.from_earliest || room.created_ms >= filter.created_ms);
+    // Jobs that the user can never decrypt would wait for ever. A work queue would delete them if they were skipped.
+    let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
+    let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
+    let row = ConsumerRow {
+        settings: filter.settings,
+        next_sequence: if takes_earlier { room.floor.max(readable_from) } else { room.next_sequence },
+        created_ms: step.now(),
+        paused: filter.paused,
+        key_header: filter.key_header.clone(),
+        shared_with: filter.shared_with.clone(),
+        is_indexed: true,
+        ..ConsumerRow::default()
+    };
+    save(step, id, Cursor::in_shard(row, step), room, false);
+    retention::remind_of_work(step, (id.room, room));
+}
+
+impl<R: Rows> Machine<R> {
+    /// A user's consumers over filters, or only those of one name (shard).
+    pub fn filter_consumers(&self, user: &Handle, name: Option<&ConsumerName>) -> Vec<FilterConsumer> {
+        let names: Vec<&str> = [user.as_str()].into_iter().chain(name.map(ConsumerName::as_str)).collect();
+        let describe = |(id, row): (FilterId, FilterRow)| FilterConsumer {
+            filter: id.filter.to_string(),
+            name: id.name.to_string(),
+            settings: row.settings,
+            key_header: row.key_header,
+            paused: row.paused,
+            created_ms: row.created_ms,
+            shared_with: row.shared_with,
+        };
+        filters(&self.rows, &names).into_iter().map(describe).collect()
+    }
+
+    /// Returns whether the last change of a consumer over a filter has not reached all rooms yet (shard).
+    pub fn is_sweeping(&self, user: &Handle, name: &ConsumerName, filter: &SubjectFilter) -> bool {
+        rows::exists(&self.rows, &Key::Sweep(user.as_str(), name.as_str(), filter.as_str()))
+    }
+}
+
+/// Checks that each room that a filter selects has its consumer, unless a sweep is still to reach it.
+pub(super) fn check<R: Rows>(rows: &R, room_id: RoomId, room: &RoomRow) -> Result<(), String> {
+    if is_sweeping(rows) {
+        return Ok(());
+    }
+    for (filter, _) in filters(rows, &[]).into_iter().filter(|(id, _)| selects(&id.filter, room)) {
+        let id = filter.in_room(room_id);
+        let is_due =
+            access::in_room(rows, room_id, room, id.user.as_str()).subscribe && !rows::exists(rows, &id.left_out_key());
+        if is_due && !rows::get::<ConsumerRow>(rows, &id.key()).is_some_and(|row| row.is_indexed) {
+            return Err(format!(
+                "it lacks consumer {} of {}, whose filter {} selects it",
+                id.name, id.user, filter.filter
+            ));
+        }
+    }
+    Ok(())
+}

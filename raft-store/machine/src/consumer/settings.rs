@@ -1,0 +1,56 @@
+//! The settings of consumers: their defaults and limits.
+
+use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::{SHARED_WITH_MAX, UNACKED_MAX};
+use unibus_proto::v1::{ConsumerSettings, Reject, Sharing};
+
+use crate::fields::{at_most, invalid, parse, require};
+
+/// Longest pause before another delivery: one hour.
+pub(super) const RETRY_MS_MAX: u64 = 3_600_000;
+
+/// The refusal for another key: messages that are with workers have their place by the first one.
+pub(super) fn other_key(name: &ConsumerName, known: &str, wanted: &str) -> Reject {
+    if known.is_empty() {
+        return invalid(format!(
+            "cannot update consumer {name}: the request names the key header {wanted:?}, but the consumer was created without a \
+             key header, and that setting cannot be changed; create another consumer",
+        ));
+    }
+    invalid(format!(
+        "cannot update consumer {name}: the request names the key header {wanted:?}, but the consumer was created with the key \
+         header {known:?}, and that setting cannot be changed; create another consumer",
+    ))
+}
+
+/// Takes each setting from `named`, or from `known` if it is not set there.
+pub(super) fn with_unset(named: ConsumerSettings, known: ConsumerSettings) -> ConsumerSettings {
+    let either = |named: u64, known: u64| if named == 0 { known } else { named };
+    ConsumerSettings {
+        ack_wait_ms: either(named.ack_wait_ms, known.ack_wait_ms),
+        deliveries_max: either(named.deliveries_max.into(), known.deliveries_max.into()) as u32,
+        unacked_max: either(named.unacked_max.into(), known.unacked_max.into()) as u32,
+        retry_ms: either(named.retry_ms, known.retry_ms),
+    }
+}
+
+/// Fills in defaults and checks the limits.
+pub(super) fn checked(settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
+    let within = |what: &str, found: u64, default: u64, (least, most): (u64, u64)| {
+        let value = if found == 0 { default } else { found };
+        let why = || invalid(format!("{what}: found {value}, expected {least} to {most}"));
+        require((least..=most).contains(&value), why).map(|()| value)
+    };
+    let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings;
+    Ok(ConsumerSettings {
+        ack_wait_ms: within("ack wait in ms", ack_wait_ms, 30_000, (1_000, 12 * RETRY_MS_MAX))?,
+        deliveries_max: within("deliveries at most", deliveries_max.into(), 20, (1, 1_000))? as u32,
+        unacked_max: within("unacknowledged at most", unacked_max.into(), 256, (1, UNACKED_MAX.into()))? as u32,
+        retry_ms: within("retry pause in ms", retry_ms, 1_000, (1, RETRY_MS_MAX))?,
+    })
+}
+
+pub(super) fn checked_sharing(sharing: &Sharing) -> Result<(), Reject> {
+    at_most(sharing.users.len(), SHARED_WITH_MAX, "users who share a consumer")?;
+    sharing.users.iter().try_for_each(|user| parse::<Handle>(user).map(drop))
+}
