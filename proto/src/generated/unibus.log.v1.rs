@@ -708,7 +708,7 @@ pub struct FilterChange {
     /// The kind of change.
     #[prost(enumeration = "filter_change::Kind", tag = "4")]
     pub kind: i32,
-    /// What changes.
+    /// The settings, pause and sharing that change.
     #[prost(message, optional, tag = "5")]
     pub change: ::core::option::Option<super::super::v1::ConsumerChange>,
     /// For a new consumer: the header whose value orders its messages. For an existing one: empty, or the same.

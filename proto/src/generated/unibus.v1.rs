@@ -5734,7 +5734,7 @@ pub struct ChangeFilterRequest {
     /// The kind of change.
     #[prost(enumeration = "change_filter_request::Kind", tag = "3")]
     pub kind: i32,
-    /// What changes.
+    /// The settings, pause and sharing that change.
     #[prost(message, optional, tag = "4")]
     pub change: ::core::option::Option<ConsumerChange>,
     /// As in PutConsumerRequest.

@@ -14,7 +14,8 @@ use crate::rows::{self, Rows};
 
 pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
-    let (mut set_aside, mut indexed) = (0, 0);
+    let mut set_aside = 0;
+    let mut indexed = 0;
     for (id, row) in in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
         indexed += u64::from(row.due_ms != 0);
         let checked = one(rows, &id, &Cursor::of(row, machine.log_time()));
@@ -37,7 +38,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
 /// Returns the number of rows that the consumer has set aside.
 fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).ok_or("its room is not there")?;
-    let (row, unacked) = (&cursor.row, &cursor.unacked);
+    let Cursor { row, unacked, .. } = cursor;
     let mut at = 0;
     for run in unacked.runs() {
         let ascends = run.count > 0 && run.first_sequence >= at && end(run) <= row.next_sequence;

@@ -81,7 +81,8 @@ impl<R: Rows> Machine<R> {
         mut wanted: impl FnMut(RoomId) -> bool,
     ) -> Vec<(u64, RoomId)> {
         let bound = |ms| Key::WorkDue(user.as_str(), name.as_str(), ms, RoomId([0; 16])).encode();
-        let (mut from, to) = (bound(0), bound(until_ms.saturating_add(1)));
+        let mut from = bound(0);
+        let to = bound(until_ms.saturating_add(1));
         let mut found = Vec::new();
         loop {
             let page = self.rows.scan(&from, &to, PAGE);

@@ -161,7 +161,9 @@ impl<R: Rows> Machine<R> {
 /// Checks that the pages of each room list exactly its ids, and that each room has one deadline.
 pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
-    let (mut listed, mut pages, mut rooms) = (0, 0, 0);
+    let mut listed = 0;
+    let mut pages = 0;
+    let mut rooms = 0;
     each_row::<_, RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
         let Key::RoomIds(room) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::IdsDue(ids.due_ms, room)), || "it has no deadline".into())?;
