@@ -33,7 +33,7 @@ pub struct RequestArgs {
 /// Answers each request sent to a room by running a command and returning its output
 ///
 /// The command runs for one request at a time. It gets the request on standard input, and the environment variables
-/// UNIBUS_SUBJECT, UNIBUS_USER, UNIBUS_HEADER_<NAME> and UNIBUS_HEADERS, as with `consume`. Its standard output is sent
+/// UNIBUS_SUBJECT, UNIBUS_USER, UNIBUS_HEADER_NAME and UNIBUS_HEADERS, as with `consume`. Its standard output is sent
 /// as the reply. If its exit code is not 0, the requester is told that the request failed. When the replier ends, even
 /// through `kill -9`, the command and the processes that it has started are killed.
 ///
