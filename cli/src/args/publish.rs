@@ -92,7 +92,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "ID", conflicts_with_all = ["producer", "resume"], value_parser = message_id)]
     pub id: Option<String>,
 
-    /// Who shares the id: the devices of your user, or all users who publish with `--id-scope room`
+    /// Scope of the id: `user` (the default) covers your own devices, `room` all users who also pass it
     #[arg(long, value_name = "SCOPE", requires = "id", value_enum)]
     pub id_scope: Option<IdScope>,
 

@@ -242,7 +242,8 @@ mod tests {
 
     #[test]
     fn few_keys_are_left_to_the_nodes_for_a_day() {
-        let (long, begun) = (Allowance::of_long_producers(), Instant::now());
+        let long = Allowance::of_long_producers();
+        let begun = Instant::now();
         assert!(!long.takes_one(begun));
         assert!(long.takes_one(begun + long.every * 2) && long.takes_one(begun + long.every * 2));
         assert!(!long.takes_one(begun + long.every * 2));

@@ -97,7 +97,8 @@ impl Rooms {
         self.get_within(subject, Duration::MAX).await
     }
 
-    /// Like [`Room::publish_once`], for the room that a subject stands for now: the keys of a removed room do not count.
+    /// Publishes under an idempotency key to the room that currently has this subject. The keys of a removed room with the
+    /// same subject do not count.
     pub async fn publish_once(
         &self,
         subject: &Subject,

@@ -92,7 +92,8 @@ impl<P: Platform> Client<P> {
         settings: v1::ConsumerSettings,
         start: Start,
     ) -> Result<(v1::Consumer, bool), Error> {
-        let (room, name) = (Some(room.into().wire()), self.consumer_name(name));
+        let room = Some(room.into().wire());
+        let name = self.consumer_name(name);
         let (settings, start) = (Some(settings), Some(start.wire()));
         let request = v1::PutConsumerRequest { room, name, settings, start, ..v1::PutConsumerRequest::default() };
         let answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
@@ -181,7 +182,8 @@ impl<P: Platform> Client<P> {
         change: v1::PutConsumerRequest,
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
         self.check_partial_level(name).await?;
-        let (room, name) = (Some(room.wire()), self.consumer_name(name));
+        let room = Some(room.wire());
+        let name = self.consumer_name(name);
         let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
         Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))

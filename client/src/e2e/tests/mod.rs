@@ -323,7 +323,8 @@ fn p7_an_epoch_that_begins_without_an_event_holds_from_its_place_on() {
 fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
     let mut scene = Scene::new();
     let (author, platform) = (scene.author(), crate::TokioPlatform::without_tls());
-    let (long, other) = (Bytes::from(vec![b'x'; 2 << 10]), Bytes::from(vec![b'y'; 2 << 10]));
+    let long = Bytes::from(vec![b'x'; 2 << 10]);
+    let other = Bytes::from(vec![b'y'; 2 << 10]);
     let mut seal = |body: &Bytes| {
         let body = Body::of(&platform, body.clone());
         scene.sealing.seal(&author, ROOM, &[], body, NOW)

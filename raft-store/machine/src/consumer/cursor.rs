@@ -248,7 +248,8 @@ impl Cursor {
             return 0;
         }
         let mut taken = in_order::unfinished(self.unacked.runs());
-        let (mut count, mut may_wait) = (0, WAITING_MAX - self.unacked.waiting());
+        let mut count = 0;
+        let mut may_wait = WAITING_MAX - self.unacked.waiting();
         for sequence in (self.row.next_sequence..).take(there as usize) {
             let Some(key) = in_order::key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else { break };
             self.row.next_sequence += 1;
@@ -267,7 +268,8 @@ impl Cursor {
 
     /// Hands out entries that are in no run.
     fn hand_out(&mut self, first_sequence: u64, count: u64, deliveries: u32, key: u64, out: &mut Vec<HandedOut>) {
-        let (count, due_ms) = (count as u32, self.until_ms());
+        let count = count as u32;
+        let due_ms = self.until_ms();
         let fetch_id = self.fetch_id;
         let unconfirmed = fetch_id != 0 && (deliveries > 1 || deliveries >= self.settings.deliveries_max);
         let run = UnackedRun {
