@@ -133,8 +133,8 @@ pub fn expires_ms(delivery: &[u8]) -> u64 {
     }
 }
 
-/// The entry that readers get in place of a message whose time to live is over: a part of a blob without content, which
-/// names the message's producer and number.
+/// The entry that readers get in place of a message whose time to live is over, or that was erased: a part of a blob
+/// without content, which names the message's producer and number.
 pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     let Delivery { sequence, time_ms, entry } = Delivery::decode(delivery.clone())?;
     let entry = match entry {

@@ -179,6 +179,11 @@ pub const PAGE_MAX: u32 = 1_000;
 pub const PAGE_DEFAULT: u32 = 100;
 /// Size at which a segment file is completed and a new one is started.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
+/// Maximum number of erased messages per shard whose bytes are not wiped yet. A further erase is refused until the wipe
+/// is done.
+pub const ERASING_MAX: u32 = 1_000;
+/// Longest time between a deletion and the beginning of the wipe that removes its bytes from the nodes' files.
+pub const WIPE_DELAY_MAX: Duration = Duration::from_secs(30 * 60);
 /// Default number of shards in a new cluster.
 pub const SHARDS_DEFAULT: u32 = 8;
 /// Largest number of shard groups.

@@ -13,6 +13,7 @@ const API: &[&str] = &[
     "unibus/v1/grant.proto",
     "unibus/v1/device.proto",
     "unibus/v1/room.proto",
+    "unibus/v1/erasure.proto",
     "unibus/v1/message.proto",
     "unibus/v1/request.proto",
     "unibus/v1/consumer.proto",

@@ -78,12 +78,16 @@ fn every_kind_of_command() {
             Command::RoomForget(_) => "room-forget",
             Command::RoomPurge(_) => "room-purge",
             Command::FilterChange(_) => "filter-change",
+            Command::SegmentRewrite(_) => "segment-rewrite",
+            Command::WipeBegin(_) => "wipe-begin",
+            Command::WipeDone(_) => "wipe-done",
+            Command::MessageErase(_) => "message-erase",
             Command::KeyringPut(_) => "keyring-put",
             Command::WrapsAdd(_) => "wraps-add",
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 40, "one of each kind");
+    assert_eq!(ex::commands().len(), 44, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -233,9 +237,14 @@ fn every_row() {
     check("row-producer-count", &row::ProducerCountRow { count: 64 });
     check("row-device-list", &ex::device_list_row());
     check("row-device", &row::DeviceRow { bundle: Some(ex::signed()) });
-    let segment = row::SegmentRow { length: 64 << 20, hash: ex::hash(9), live: 0 };
+    let segment = row::SegmentRow { length: 64 << 20, hash: ex::hash(9), ..Default::default() };
     check("row-segment", &segment);
-    check("row-segment-live", &row::SegmentRow { live: 5, ..segment });
+    check("row-segment-live", &row::SegmentRow { live: 5, ..segment.clone() });
+    check("row-segment-rewritten", &row::SegmentRow { live: 5, rewrite: 2, first: 3, expires_ms: ex::AT, ..segment });
+    let wipes = row::Wipes { asked: 3, done: 2, below_segment: 5, expired_ms: ex::AT, deleted_ms: ex::AT, erasing: 1 };
+    let wiped = row::GroupRow { wipes: Some(wipes), rewrites: 2, segment_expires_ms: ex::AT, ..Default::default() };
+    check("row-group-wipes", &wiped);
+    check("row-erasing", &row::ErasingRow { wipe: 3 });
     check("row-room-retained", &ex::retained_room_row());
     check("row-span", &ex::span_row());
     check("row-access", &ex::access_row());

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use openraft::errors::{
 use openraft::{RaftState, ReadPolicy, ServerState};
 use tokio::sync::{Semaphore, mpsc};
 use unibus_machine::StoredDelivery;
+use unibus_proto::delivery::expired;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::{log, peer};
@@ -136,6 +138,8 @@ pub(crate) struct Inner<E: Env> {
     pub waits: Waits,
     pub followers: Arc<Followers<E>>,
     pub peers: Arc<GroupPeers<E>>,
+    /// Number of the newest wipe that is complete on this node.
+    pub wiped: AtomicU64,
 }
 
 impl<E: Env> Clone for Group<E> {
@@ -262,7 +266,7 @@ impl<E: Env> Group<E> {
     /// Reads the deliveries of a room from a sequence on: at most `count_max` deliveries and `bytes_max`
     /// bytes, but at least one if there is any. Empty just beyond the head. Deliveries below the room's floor
     /// are refused, even while their segment is still here. If the data is damaged on disk, waits for its
-    /// repair.
+    /// repair. Erased messages have no content.
     pub async fn read_timeline(
         &self,
         room: RoomId,
@@ -274,9 +278,23 @@ impl<E: Env> Group<E> {
         if from == head.next() {
             return Ok(Vec::new());
         }
+        // An erase passes from the rows to a pending file, and then into that file. Asking in this order misses none.
+        let in_rows = self.view(|machine| machine.erasing(Some(room)));
+        let mut erased = self.0.replica.segments.erasing(room);
+        erased.extend(in_rows.into_iter().map(|(_, sequence)| sequence));
+
         let read = self.0.replica.segments.read_mended(room, from, bytes_max, count_max).await;
         // If the floor has risen meanwhile, that is a better reason than a missing file.
-        read.or_else(|error| self.check_range(room, from).and(Err(error)))
+        let mut deliveries = read.or_else(|error| self.check_range(room, from).and(Err(error)))?;
+        for delivery in deliveries.iter_mut().filter(|delivery| erased.contains(&delivery.sequence.0)) {
+            delivery.bytes = expired(&delivery.bytes).map_err(|error| TimelineError::Corrupt(error.to_string()))?;
+        }
+        Ok(deliveries)
+    }
+
+    /// Number of the newest wipe whose bytes are in none of this node's files any more.
+    pub fn wiped(&self) -> u64 {
+        self.0.wiped.load(Ordering::Relaxed)
     }
 
     /// Checks that `from` is on a room's timeline or just beyond it, and returns the head.
@@ -353,6 +371,8 @@ impl<E: Env> Group<E> {
 
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotData, StoreError> {
         let stopped = |why: String| StoreError::Raft { group: self.id(), why };
+        // Other groups must not wait for this group's rewrites.
+        self.0.replica.rewritten().await?;
         let _one = self.0.build.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
         let built = self.0.replica.build_snapshot(&self.0.synced).await?;
         self.0.raft.trigger().snapshot().await.map_err(|e| stopped(e.to_string()))?;

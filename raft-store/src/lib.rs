@@ -36,6 +36,7 @@ pub mod meter;
 pub mod mutants;
 mod network;
 mod os;
+mod pace;
 pub mod repair;
 pub mod replica;
 pub mod rounds;

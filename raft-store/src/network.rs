@@ -44,7 +44,6 @@ mod followers;
 mod heartbeats;
 mod lazy_followers;
 mod message;
-mod pace;
 #[cfg(test)]
 mod pipes;
 mod position;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::mpsc;
-use unibus_machine::{Event, Machine};
+use unibus_machine::{Event, Machine, Rewrite};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{self, proposal::Command};
 
@@ -26,9 +26,11 @@ use crate::tables::{StateHash, Tables};
 use crate::types::{Entry, Payload, ProposalReply, SnapshotMeta, StoredMembership};
 use crate::wal::GroupLog;
 use crate::watched::{WatchReceiverOf, Watched};
+pub(crate) use rewrite::Copier;
 use state::State;
 
 mod checkpoint;
+mod rewrite;
 mod state;
 
 /// Interval of indexes at which every replica takes its state hash.
@@ -103,6 +105,8 @@ pub struct Replica<E: Env> {
     unwritten_log_bytes: AtomicU64,
     /// Collects damage that the tables find in the tree.
     damage: Faults,
+    /// True while a pending segment file can be neither written nor fetched.
+    is_rewrite_stuck: AtomicBool,
 }
 
 /// The sizes and limits of a replica.
@@ -190,6 +194,7 @@ impl<E: Env> Replica<E> {
             checkpoint_asked: AtomicBool::new(false),
             unwritten_log_bytes: AtomicU64::new(0),
             damage,
+            is_rewrite_stuck: AtomicBool::new(false),
         })
     }
 
@@ -243,6 +248,10 @@ impl<E: Env> Replica<E> {
             },
             Event::SegmentDropped { segment } => {
                 self.segments.drop_sealed(*segment);
+                Ok(())
+            }
+            Event::SegmentsRewritten(rewrite) => {
+                self.segments.plan(Rewrite::clone(rewrite));
                 Ok(())
             }
             _ => Ok(()),

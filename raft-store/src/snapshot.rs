@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use unibus_proto::row::GroupRow;
 use crate::env::{Disk, Env, create_dir_durable, write_whole};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::FileSum;
-use crate::segment::{FileOwner, SegmentEntry, Segments, segment_path, segments_dir};
+use crate::segment::{FileOwner, Horizon, SegmentEntry, Segments, segment_path, segments_dir};
 use crate::space::is_full;
 use crate::tables::StateHash;
 use crate::types::SnapshotMeta;
@@ -128,9 +128,10 @@ pub struct Snapshots<E: Env> {
     known: Mutex<Vec<Weak<SnapshotFiles>>>,
     /// Snapshots that are being backed up. Their files are kept, but not the log after them.
     exported: Mutex<Vec<Weak<SnapshotFiles>>>,
-    /// The id after the last segment that any kept snapshot has listed so far, or of the open segment in it. An
-    /// earlier segment that the newest snapshot does not list was dropped.
-    segments_end: AtomicU64,
+    /// The segment files that are older than the newest snapshot, as far as that is known.
+    horizon: Mutex<Horizon>,
+    /// True if the newest snapshot was found damaged, until it is written again.
+    is_damaged: AtomicBool,
     /// Held while files of snapshots change.
     changing: tokio::sync::Mutex<()>,
     /// Held while a snapshot is received.
@@ -143,10 +144,11 @@ impl<E: Env> Snapshots<E> {
     fn new(env: E, owner: FileOwner, dir: PathBuf, segments_dir: PathBuf, kept: Vec<SnapshotData>) -> Self {
         let (changing, receiving) = (tokio::sync::Mutex::new(()), tokio::sync::Mutex::new(()));
         let known = Mutex::new(kept.iter().map(|data| Arc::downgrade(&data.0)).collect());
-        let segments_end = AtomicU64::new(files::segments_end(&kept));
+        let horizon = Mutex::new(Horizon::of(segments_of(&kept)));
+        let is_damaged = AtomicBool::new(false);
         let offers = Watched::new(0);
         let (kept, exported) = (Mutex::new(kept), Mutex::default());
-        Self { env, owner, dir, segments_dir, kept, known, exported, segments_end, changing, receiving, offers }
+        Self { env, owner, dir, segments_dir, kept, known, exported, horizon, is_damaged, changing, receiving, offers }
     }
 
     /// The newest snapshot.
@@ -194,8 +196,7 @@ impl<E: Env> Snapshots<E> {
         }
         match Box::pin(self.write(manifest, rows)).await {
             Ok(data) => {
-                // Segments before the open one that the snapshot does not list were dropped.
-                self.keep(data.clone(), open_segment(rows).await.unwrap_or(0)).await?;
+                self.keep(data.clone(), horizon_of(rows).await.unwrap_or_default()).await?;
                 Ok(data)
             }
             Err(error) => {
@@ -260,13 +261,13 @@ impl<E: Env> Snapshots<E> {
         let read = manifest::read(&self.env, &path, self.owner).await?;
         let installed = placed(read, path, &self.dir, &self.segments_dir);
         self.kept().clear();
-        self.keep(installed.clone(), 0).await?;
+        self.keep(installed.clone(), Horizon::default()).await?;
         let rows = RowPages::new(self.env.clone(), self.owner, installed.rows.clone());
         Ok((installed, rows))
     }
 
-    /// Keeps a snapshot as the newest. `end` is the id of the open segment in it, if that is known.
-    async fn keep(&self, data: SnapshotData, end: u64) -> Result<(), StoreError> {
+    /// Keeps a snapshot as the newest. `horizon` is that of its rows, if it is known.
+    async fn keep(&self, data: SnapshotData, horizon: Horizon) -> Result<(), StoreError> {
         {
             let mut kept = self.kept();
             kept.retain(|other| other.path != data.path);
@@ -276,7 +277,8 @@ impl<E: Env> Snapshots<E> {
         }
         // Must come first, or `forget_sent` would treat the snapshot as one that is only being sent.
         self.know(&data);
-        self.segments_end.fetch_max(files::segments_end([&data]).max(end), Ordering::Relaxed);
+        let horizon = self.horizon().join(horizon).join(Horizon::of(segments_of([&data])));
+        *self.horizon.lock() = horizon;
         self.sweep(&data).await;
         // A snapshot that was being received may be out of date now.
         stage::discard_stale(&self.env, &self.dir, self.owner, data.index()).await
@@ -287,8 +289,7 @@ impl<E: Env> Snapshots<E> {
         let listed = self.listed();
         let rows = files::sweep_rows(&self.env, &self.dir, &listed).await;
         let needed = segments_of(listed.iter().chain([newest]));
-        let end = self.segments_end.load(Ordering::Relaxed);
-        let segments = files::sweep_segments(&self.env, &self.segments_dir, end, &needed).await;
+        let segments = files::sweep_segments(&self.env, &self.segments_dir, self.horizon(), &needed).await;
         if let Err(error) = rows.and(segments) {
             // Files that stay only take space; the next snapshot tries again.
             tracing::warn!(group = %self.owner.group, %error, "cannot remove old snapshots");
@@ -322,6 +323,10 @@ impl<E: Env> Snapshots<E> {
         known.iter().filter_map(Weak::upgrade).map(SnapshotData).collect()
     }
 
+    fn horizon(&self) -> Horizon {
+        *self.horizon.lock()
+    }
+
     fn kept(&self) -> MutexGuard<'_, Vec<SnapshotData>> {
         self.kept.lock()
     }
@@ -343,11 +348,12 @@ pub(crate) async fn import<E: Env>(
     Box::pin(stage::commit(env, &from.encoded, &dir, &segments_dir, owner)).await.map(drop)
 }
 
-/// The id of the open segment in the rows of a snapshot; 0 if they do not say.
-async fn open_segment(rows: &dyn RowSource) -> Result<u64, StoreError> {
+/// The horizon that the rows of a snapshot state. It also covers the newest files if they were dropped.
+async fn horizon_of(rows: &dyn RowSource) -> Result<Horizon, StoreError> {
     let first = rows.scan(None, 1).await?.pop();
     let group = first.filter(|(key, _)| key[..] == Key::Group.encode()[..]);
-    Ok(group.and_then(|(_, row)| GroupRow::decode(row).ok()).map_or(0, |group| group.segment))
+    let group = group.and_then(|(_, row)| GroupRow::decode(row).ok()).unwrap_or_default();
+    Ok(Horizon { segments: group.segment, rewrites: group.rewrites })
 }
 
 /// The directory of a group's snapshots.

@@ -59,6 +59,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
             if mutants::is("follower-skips-an-entry") && responder.is_none() && entry.log_id.index % 97 == 0 {
                 continue;
             }
+            self.replica.make_space_for(&entry).await;
             let (answer, events) = match self.replica.apply(&entry) {
                 Ok(applied) => applied,
                 Err(error) => return Err(self.replica.explain(error).await),

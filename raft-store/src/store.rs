@@ -19,7 +19,7 @@ use crate::identity::{Agreed, Identity, WAL_DIR};
 use crate::log::LogStore;
 use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
-use crate::replica::{CheckpointTurn, LogSynced, Replica, log_synced};
+use crate::replica::{CheckpointTurn, Copier, LogSynced, Replica, log_synced};
 use crate::segment::FileOwner;
 use crate::space::Space;
 use crate::state::StateMachine;
@@ -29,11 +29,13 @@ use crate::wal::{GroupLog, Wal};
 use crate::watched::{WatchReceiverOf, Watched};
 use witness::{Followed, Witness};
 
+mod compact;
 mod config;
 mod recover;
 pub mod restore;
 mod scrub;
 mod trim;
+mod wipe;
 mod witness;
 
 pub use config::{RaftTiming, StoreConfig};
@@ -87,6 +89,7 @@ impl<E: Env> Store<E> {
         spawn::<E>(space.clone().watch(wal.clone(), stop.subscribe()));
         let waits = Waits::default();
         let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
+        let copier = Arc::new(Copier::new(config.compaction_bytes_per_second));
         let opening = Opening {
             env,
             identity,
@@ -95,6 +98,7 @@ impl<E: Env> Store<E> {
             faults,
             build,
             checkpoint,
+            copier,
             space,
             waits,
             transport,
@@ -122,6 +126,8 @@ impl<E: Env> Store<E> {
         spawn::<E>(scrub::renew(renewed, opening.repair.clone(), stop.subscribe()));
         let trimmed = groups.values().cloned().collect();
         spawn::<E>(trim::run(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
+        let wiped = groups.values().cloned().collect();
+        spawn::<E>(wipe::run(opening.env.clone(), opening.config.dir.clone(), wal.clone(), wiped, stop.subscribe()));
         let Opening { faults, space, waits, repair, .. } = opening;
         let (serving, running) = (RwLock::default(), Mutex::new(true));
         Ok(Self(Arc::new(Shared { groups, wal, faults, space, waits, repair, witness, stop, serving, running })))
@@ -285,6 +291,7 @@ struct Opening<E: Env> {
     faults: Faults,
     build: Arc<Semaphore>,
     checkpoint: CheckpointTurn,
+    copier: Arc<Copier<E>>,
     space: Arc<Space<E>>,
     waits: Waits,
     transport: Arc<Transport<E>>,
@@ -303,6 +310,10 @@ impl<E: Env> Opening<E> {
                 spawn::<E>(watch_faults(group.clone(), self.faults.clone(), self.stop.subscribe()));
                 spawn::<E>(build_snapshots(group.clone(), self.stop.subscribe()));
                 spawn::<E>(scrub::mend(group.clone(), self.repair.clone(), self.stop.subscribe()));
+                if !id.is_meta() {
+                    let segment_bytes = self.config.segment_bytes;
+                    spawn::<E>(compact::run(group.clone(), self.copier.clone(), segment_bytes, self.stop.subscribe()));
+                }
                 groups.insert(id, group);
             }
             Ok(groups)
@@ -350,6 +361,7 @@ impl<E: Env> Opening<E> {
             waits: self.waits.clone(),
             followers,
             peers,
+            wiped: wipe::recorded(&self.env, &dir).await.into(),
         };
         let group = Group(Arc::new(inner));
         self.check_directory(&group)?;
@@ -362,6 +374,11 @@ impl<E: Env> Opening<E> {
         let (tended, synced) = (replica.clone(), synced.clone());
         let stop = self.stop.subscribe();
         spawn::<E>(async move { tended.tend(synced, stop).await });
+        let rewriter = replica.clone();
+        let copier = self.copier.clone();
+        let repair = self.repair.clone();
+        let stop = self.stop.subscribe();
+        spawn::<E>(async move { rewriter.write_rewrites(copier, repair, stop).await });
         let (watched, faults) = (replica.clone(), self.faults.clone());
         let mut stop = self.stop.subscribe();
         spawn::<E>(async move {

@@ -12,6 +12,7 @@ pub mod connection;
 mod consumers;
 mod devices;
 mod enrollment;
+mod erasure;
 mod gate;
 mod grants;
 mod keyrings;
@@ -39,6 +40,7 @@ use unibus_proto::v1::cluster_service_server::ClusterServiceServer;
 use unibus_proto::v1::consumer_service_server::ConsumerServiceServer;
 use unibus_proto::v1::device_service_server::DeviceServiceServer;
 use unibus_proto::v1::enrollment_service_server::EnrollmentServiceServer;
+use unibus_proto::v1::erasure_service_server::ErasureServiceServer;
 use unibus_proto::v1::grant_service_server::GrantServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
@@ -77,6 +79,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(KeyringServiceServer))
         .add_service(limited!(WorkServiceServer))
         .add_service(limited!(RoomServiceServer))
+        .add_service(limited!(ErasureServiceServer))
         .add_service(limited!(MessageServiceServer))
         .add_service(limited!(ConsumerServiceServer))
         .add_service(limited!(ClusterServiceServer))

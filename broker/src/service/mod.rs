@@ -250,6 +250,7 @@ impl<E: Env> Responder for Service<E> {
             Request::MembershipQuery(query) => self.shards().serve_membership_query(GroupId(query.group)),
             Request::MembershipChange(change) => self.shards().serve_membership_change(change).await,
             Request::Confirm(confirm) => self.serve_confirm(confirm).await,
+            Request::WipeQuery(query) => self.serve_wipe_query(query),
             Request::SignIn(request) => self.serve_sign_in(request).await,
             #[allow(unreachable_patterns, reason = "requests of later versions")]
             _ => Response::Error(NodeError {

@@ -135,6 +135,8 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::RoomPurge(_)
         | Command::Tick(_)
         | Command::SegmentSealed(_)
+        | Command::WipeBegin(_)
+        | Command::MessageErase(_)
         | Command::NodeAdd(_)
         | Command::NodeDrain(_)
         | Command::NodeRemove(_)

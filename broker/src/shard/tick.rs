@@ -1,5 +1,5 @@
 //! Once a second, a group's leader lets time pass in the log (`Tick`) when something can expire, records there that
-//! log time is in doubt, and reports cut segments.
+//! log time is in doubt, begins wipes that are due, and reports cut segments.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use prost::Message;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
-use unibus_proto::log::{Proposal, SegmentSealed, Tick, proposal::Command};
+use unibus_proto::log::{Proposal, SegmentSealed, Tick, WipeBegin, proposal::Command};
 use unibus_raft_store::env::{Clock, Env, pause, timeout};
 
 use super::{Shards, clock};
@@ -46,6 +46,7 @@ impl<E: Env> Shards<E> {
             return Ok(());
         }
         self.cut_spent_segment(group).await?;
+        self.begin_due_wipe(group).await?;
         self.seal_segments(group).await?;
         for _ in 0..TICKS_MAX {
             if !self.expire(group).await? {
@@ -98,6 +99,25 @@ impl<E: Env> Shards<E> {
             self.propose_and_see(group, command).await?;
         }
         Ok(())
+    }
+
+    async fn begin_due_wipe(&self, group: GroupId) -> Result<(), Failure> {
+        let Some(due_ms) = self.group(group)?.view(|machine| machine.wipe_due_ms()) else { return Ok(()) };
+        if self.stamp(group).is_ok_and(|now_ms| now_ms >= due_ms) {
+            self.begin_wipe(group).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of a wipe that covers everything that was deleted in a shard, as far as this node has applied
+    /// its log. Begins one if there is none.
+    pub async fn begin_wipe(&self, shard: GroupId) -> Result<u64, Failure> {
+        let replica = self.group(shard)?;
+        let now_ms = self.log_time_now(shard).max(self.time_ms());
+        if replica.view(|machine| machine.needs_wipe(now_ms.max(machine.log_time()))) {
+            self.propose_and_see(shard, Command::WipeBegin(WipeBegin {})).await?;
+        }
+        Ok(replica.view(|machine| machine.wipes().asked))
     }
 
     /// Records the log length and hash of cut segments, so that each replica compares them with its own files. The

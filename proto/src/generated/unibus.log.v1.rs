@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -141,6 +141,18 @@ pub mod proposal {
         /// shard: creates, changes or removes a consumer over a filter. Known from level 9 on.
         #[prost(message, tag = "44")]
         FilterChange(super::FilterChange),
+        /// shard: replaces sealed segment files with one file that lacks what was deleted. Known from level 9 on.
+        #[prost(message, tag = "45")]
+        SegmentRewrite(super::SegmentRewrite),
+        /// shard: begins a wipe, if anything was deleted since the last one. Known from level 9 on.
+        #[prost(message, tag = "46")]
+        WipeBegin(super::WipeBegin),
+        /// shard: records that the segments of a wipe are rewritten. Known from level 9 on.
+        #[prost(message, tag = "47")]
+        WipeDone(super::WipeDone),
+        /// shard: erases one message, and begins a wipe. Known from level 9 on.
+        #[prost(message, tag = "48")]
+        MessageErase(super::MessageErase),
     }
 }
 /// A node of the plan.
@@ -988,4 +1000,65 @@ pub struct GroupOutcome {
     /// Covers each message once, in order.
     #[prost(message, repeated, tag = "1")]
     pub outcomes: ::prost::alloc::vec::Vec<super::super::v1::PublishOutcome>,
+}
+/// Replaces adjacent sealed files with one. Every replica writes the same bytes from its own files.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SegmentRewrite {
+    /// Number of this rewrite in the shard: the next one.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Ids of the files, in the order of their segments. No other file lies between them.
+    #[prost(uint64, repeated, tag = "2")]
+    pub files: ::prost::alloc::vec::Vec<u64>,
+    /// The new file lacks the entries of these rooms below these sequences.
+    #[prost(message, repeated, tag = "3")]
+    pub floors: ::prost::alloc::vec::Vec<RoomSequence>,
+    /// It has these messages without content.
+    #[prost(message, repeated, tag = "4")]
+    pub erased: ::prost::alloc::vec::Vec<RoomSequence>,
+    /// It has the messages without content whose time to live was over at this log time.
+    #[prost(uint64, tag = "5")]
+    pub expired_ms: u64,
+    /// Size of the new file in bytes.
+    #[prost(uint64, tag = "6")]
+    pub length: u64,
+    /// Its hash (32 bytes).
+    #[prost(bytes = "bytes", tag = "7")]
+    pub hash: ::prost::bytes::Bytes,
+    /// Log time at which the first time to live of a message with content in it is over; 0 = none.
+    #[prost(uint64, tag = "8")]
+    pub expires_ms: u64,
+}
+/// A place on the timeline of a room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomSequence {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The sequence.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+}
+/// Begins a wipe.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WipeBegin {}
+/// Ends the part of a wipe that the log decides. Each node then removes its old files.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WipeDone {
+    /// Number of the wipe.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+}
+/// Erases one message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageErase {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The requesting user, who may manage the room.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The sequence of the message.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
 }

@@ -636,7 +636,7 @@ pub struct SnapshotRows {
 /// A segment file, of a snapshot or of a checkpoint.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotSegment {
-    /// Its id in the shard.
+    /// Its id in the shard: the number of its last segment in the lower 32 bits, and that of its rewrite above them.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// Bytes: all of a sealed file, a prefix of the open one.
@@ -796,7 +796,10 @@ pub struct NodeRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// Exactly one.
-    #[prost(oneof = "node_request::Request", tags = "2, 3, 4, 20, 21, 30, 31, 40, 50")]
+    #[prost(
+        oneof = "node_request::Request",
+        tags = "2, 3, 4, 20, 21, 30, 31, 40, 50, 60"
+    )]
     pub request: ::core::option::Option<node_request::Request>,
 }
 /// Nested message and enum types in `NodeRequest`.
@@ -832,6 +835,9 @@ pub mod node_request {
         /// version ends the stream.
         #[prost(message, tag = "50")]
         SignIn(super::super::super::v1::SignInRequest),
+        /// Name the newest wipe of a shard that is complete on the receiver. Only if every node has feature level 9.
+        #[prost(message, tag = "60")]
+        WipeQuery(super::WipeQuery),
     }
 }
 /// Requests an answer once entries are applied, each in its group.
@@ -987,7 +993,7 @@ pub struct NodeResponse {
     /// Exactly one.
     #[prost(
         oneof = "node_response::Response",
-        tags = "2, 3, 4, 5, 20, 21, 30, 31, 40, 50"
+        tags = "2, 3, 4, 5, 20, 21, 30, 31, 40, 50, 60"
     )]
     pub response: ::core::option::Option<node_response::Response>,
 }
@@ -1026,6 +1032,9 @@ pub mod node_response {
         /// The answer to a sign-in.
         #[prost(message, tag = "50")]
         SignedIn(super::super::super::v1::SignInResponse),
+        /// The answer to WipeQuery.
+        #[prost(message, tag = "60")]
+        Wiped(super::Wiped),
     }
 }
 /// The command was committed and applied.
@@ -1294,4 +1303,18 @@ pub struct InterestFrame {
     /// Rooms that no longer have subscribers (16 bytes each).
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub remove: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Asks how far a node has removed deleted bytes from its files.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WipeQuery {
+    /// The shard.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+}
+/// The state of a node's files.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wiped {
+    /// Number of the newest wipe that is complete there.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
 }

@@ -44,6 +44,44 @@ pub struct GroupRow {
     /// shard: message ids that its rooms remember.
     #[prost(uint64, tag = "14")]
     pub message_ids: u64,
+    /// shard: the removal of deleted bytes from the disks; not set below level 9.
+    #[prost(message, optional, tag = "15")]
+    pub wipes: ::core::option::Option<Wipes>,
+    /// shard: number of times that segments were rewritten.
+    #[prost(uint32, tag = "16")]
+    pub rewrites: u32,
+    /// shard: log time at which the first time to live in the open segment is over; 0 = none.
+    #[prost(uint64, tag = "17")]
+    pub segment_expires_ms: u64,
+}
+/// The wipes of a shard. A wipe removes the bytes of everything that was deleted before it from the nodes' files.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wipes {
+    /// Number of the newest wipe.
+    #[prost(uint64, tag = "1")]
+    pub asked: u64,
+    /// Number of the newest wipe whose segments are all rewritten.
+    #[prost(uint64, tag = "2")]
+    pub done: u64,
+    /// The newest wipe covers the segments below this one.
+    #[prost(uint64, tag = "3")]
+    pub below_segment: u64,
+    /// It covers the messages whose time to live was over at this log time.
+    #[prost(uint64, tag = "4")]
+    pub expired_ms: u64,
+    /// Log time of the first deletion that it does not cover, which may be a time to live in the future; 0 = none.
+    #[prost(uint64, tag = "5")]
+    pub deleted_ms: u64,
+    /// Number of erased messages that wait for their wipe.
+    #[prost(uint32, tag = "6")]
+    pub erasing: u32,
+}
+/// An erased message whose content may still be in its segment.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasingRow {
+    /// Number of the wipe that removes the content.
+    #[prost(uint64, tag = "1")]
+    pub wipe: u64,
 }
 /// meta: the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -420,6 +458,15 @@ pub struct SegmentRow {
     /// Entries that are at or above the floor of their room. A sealed segment without any is dropped.
     #[prost(uint64, tag = "3")]
     pub live: u64,
+    /// Number of the rewrite that made the file; 0 if the file is the one that was appended to.
+    #[prost(uint32, tag = "4")]
+    pub rewrite: u32,
+    /// A rewritten file holds the segments from this one up to that of the row's key.
+    #[prost(uint64, tag = "5")]
+    pub first: u64,
+    /// Log time at which the first time to live of a message with content is over; 0 = none.
+    #[prost(uint64, tag = "6")]
+    pub expires_ms: u64,
 }
 /// shard: the pool of a device's one-time keys, which are rows of their own. By handle and device id.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -223,6 +223,11 @@ impl Summary {
         self.pages_begin() + rooms * ROOM_BYTES + (page as u64 + 1) * CRC_BYTES
     }
 
+    /// Number of pages.
+    pub fn pages(&self) -> usize {
+        self.fences.len()
+    }
+
     /// The page that would contain `room`.
     pub fn page_of(&self, room: RoomId) -> Option<usize> {
         self.fences.partition_point(|first| *first <= room).checked_sub(1)

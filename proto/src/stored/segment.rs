@@ -7,6 +7,9 @@
 //! A record's CRC-32C also covers cluster, group, segment and offset, so that a record from a wrong place
 //! does not pass. Everything is little-endian and depends only on what was appended, so replicas have
 //! identical files.
+//!
+//! A file is named by its id. The id of a file that was appended to is the number of its segment. A rewritten file has
+//! the same layout, holds one or more segments, and has a new id ([`rewritten_id`]).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -156,6 +159,21 @@ impl FileOwner {
         head[PLACE_BYTES + 4..].copy_from_slice(body);
         crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
     }
+}
+
+/// The id of the file that the rewrite with this number makes of the segments up to `last`.
+pub fn rewritten_id(last: u64, rewrite: u32) -> u64 {
+    u64::from(rewrite) << 32 | last
+}
+
+/// The number of the last segment in the file with this id. Files are ordered by it.
+pub fn last_segment(id: u64) -> u64 {
+    id & u64::from(u32::MAX)
+}
+
+/// The number of the rewrite that made the file with this id; 0 for a file that was appended to.
+pub fn rewrite_number(id: u64) -> u32 {
+    (id >> 32) as u32
 }
 
 /// Size of the record of `delivery`.

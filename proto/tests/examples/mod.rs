@@ -225,6 +225,19 @@ pub fn commands() -> Vec<Command> {
         Command::Recovery(log::Recovery { node_id: 2, nodes: vec![] }),
         Command::RoomForget(log::RoomForget { room_id: id(4) }),
         Command::RoomPurge(log::RoomPurge { room_id: id(4), user: "alice".into(), before_sequence: 7 }),
+        Command::SegmentRewrite(log::SegmentRewrite {
+            number: 2,
+            files: vec![1 << 32 | 3, 5],
+            floors: vec![log::RoomSequence { room_id: id(4), sequence: 7 }],
+            erased: vec![log::RoomSequence { room_id: id(4), sequence: 9 }],
+            expired_ms: AT,
+            length: 4_096,
+            hash: vec![6; 32].into(),
+            expires_ms: AT + 1,
+        }),
+        Command::WipeBegin(log::WipeBegin {}),
+        Command::WipeDone(log::WipeDone { number: 3 }),
+        Command::MessageErase(log::MessageErase { room_id: id(4), user: "alice".into(), sequence: 9 }),
     ];
     commands.extend(keys::commands());
     commands.extend(consumers::commands());

@@ -8,6 +8,7 @@ use unibus_proto::v1::Reject;
 
 use crate::batch;
 use crate::consumer;
+use crate::deletion::{erase, rewrite, wipe};
 use crate::e2e::backup;
 use crate::e2e::keyring;
 use crate::e2e::keys;
@@ -129,6 +130,10 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::RoomPurge(purge) => closing::purge(step, &purge),
         Command::KeyringPut(put) => keyring::put(step, put),
         Command::WrapsAdd(add) => keyring::add_wraps(step, add),
+        Command::SegmentRewrite(command) => rewrite::apply(step, command),
+        Command::WipeBegin(_) => wipe::begin(step),
+        Command::WipeDone(done) => wipe::finish(step, done),
+        Command::MessageErase(command) => erase::apply(step, &command),
     }
 }
 
@@ -182,6 +187,10 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::RoomPurge(_) => ("RoomPurge", GroupKind::Shard),
         Command::KeyringPut(_) => ("KeyringPut", GroupKind::Shard),
         Command::WrapsAdd(_) => ("WrapsAdd", GroupKind::Shard),
+        Command::SegmentRewrite(_) => ("SegmentRewrite", GroupKind::Shard),
+        Command::WipeBegin(_) => ("WipeBegin", GroupKind::Shard),
+        Command::WipeDone(_) => ("WipeDone", GroupKind::Shard),
+        Command::MessageErase(_) => ("MessageErase", GroupKind::Shard),
     };
     match (kind, group.is_meta()) {
         (GroupKind::Any, _) | (GroupKind::Meta, true) | (GroupKind::Shard, false) => Ok(()),

@@ -7,6 +7,8 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::Subject;
 use unibus_proto::{log, v1};
 
+use crate::deletion::rewrite::Rewrite;
+
 /// The place of a proposal in the log. Its time is the proposal's `at_ms`; the machine never lets log time go
 /// back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +58,11 @@ pub enum Event {
     },
     /// All entries of a sealed segment are below the floors of their rooms: nobody reads the file any more.
     SegmentDropped {
-        /// The dropped segment.
+        /// The dropped segment; the last one of a rewritten file.
         segment: u64,
     },
+    /// Sealed files were replaced by one, which each node writes from them.
+    SegmentsRewritten(Box<Rewrite>),
     /// A member joined, left or got another role (shard).
     MemberChanged {
         /// The room.

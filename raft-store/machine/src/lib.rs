@@ -47,6 +47,7 @@
 //! | `room/` | a room in its shard: members, access, timeline, retention and removal |
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
+//! | `deletion/` | erasing messages, and removing deleted bytes from the segments |
 //! | `e2e/` | the keys that nodes keep for encrypted rooms |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
@@ -56,6 +57,7 @@
 mod apply;
 mod batch;
 mod consumer;
+mod deletion;
 mod e2e;
 mod event;
 mod expiry;
@@ -72,9 +74,10 @@ mod step;
 mod views;
 
 pub use apply::Machine;
+pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
-pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WORK_QUEUES_LEVEL};
+pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
 pub use publish::{bad_size, sealed_with};

@@ -64,6 +64,9 @@ pub const WORK_NOT_INDEXED: &str = "work-not-indexed";
 /// Drops dead letters that are to be tried again.
 pub const REVIVED_DROPPED: &str = "revived-dropped";
 
+/// Answers an erase, and leaves the message as it was.
+pub const ERASE_IGNORED: &str = "erase-ignored";
+
 /// True if the bug of this name is on.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {

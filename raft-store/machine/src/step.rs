@@ -7,7 +7,7 @@ use unibus_proto::row::GroupRow;
 use crate::apply::Machine;
 use crate::event::{Applied, Event};
 use crate::key::Key;
-use crate::meta::cluster::{KEYRINGS_LEVEL, WORK_QUEUES_LEVEL};
+use crate::meta::cluster::{KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::rows::{self, Rows};
 
 /// The answer to a command that was not refused.
@@ -60,6 +60,11 @@ impl<'a, R: Rows> Step<'a, R> {
     /// True if this shard has consumers over filters, and keeps dead letters in rows of their own.
     pub(crate) fn knows_work_queues(&self) -> bool {
         self.group.feature_level >= WORK_QUEUES_LEVEL
+    }
+
+    /// True if this shard rewrites its segments, and wipes deleted bytes.
+    pub(crate) fn knows_wipes(&self) -> bool {
+        self.group.feature_level >= WIPES_LEVEL
     }
 
     /// The time by which ages are judged, in ms. This is log time, unless that is in doubt. Then it is the

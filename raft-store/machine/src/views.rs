@@ -371,12 +371,6 @@ impl<R: Rows> Machine<R> {
 
     /// Complete segments from `from` on that are not dropped, each with whether it is sealed (shard).
     pub fn complete_segments(&self, from: u64, limit: usize) -> Vec<(u64, bool)> {
-        let (_, to) = key::range_of_kind(ordinal::SEGMENT);
-        let found = scan::<_, SegmentRow>(&self.rows, (Key::Segment(from).encode(), to), limit);
-        let of = |(key, row): &(Bytes, SegmentRow)| match Key::parse(key)? {
-            Key::Segment(segment) => Some((segment, retention::is_sealed(row))),
-            _ => None,
-        };
-        found.iter().filter_map(of).collect()
+        self.segment_files(from, limit).iter().map(|(last, row)| (*last, retention::is_sealed(row))).collect()
     }
 }

@@ -10,10 +10,10 @@ use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::snapshot_request::Request;
 
 use super::control::response;
-use super::pace::Pace;
 use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, Net, OpenMode, timeout};
 use crate::file_hash::{BLOCK_BYTES, FileHasher};
+use crate::pace::Pace;
 use crate::segment::Segments;
 use crate::snapshot::SnapshotData;
 use crate::stream::decode;

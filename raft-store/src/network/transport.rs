@@ -8,11 +8,11 @@ use unibus_proto::peer::stream_open::Purpose;
 
 use super::delays::Delays;
 use super::heartbeats::Outboxes;
-use super::pace::Pace;
 use super::progress::LinkMeters;
 use crate::distance;
 use crate::env::{Clock, Env, Lane};
 use crate::identity::Identity;
+use crate::pace::Pace;
 use crate::store::RaftTiming;
 use crate::stream::{EagerDuplex, StreamError, open_eagerly};
 use crate::types::Member;

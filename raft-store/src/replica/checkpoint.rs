@@ -15,7 +15,7 @@ use unibus_machine::key::ordinal;
 
 use super::{LogSynced, Replica, ReplicaConfig, State};
 use crate::checkpoint::{Checkpoints, Current, Marker};
-use crate::env::{Env, WatchReceiver, sleep};
+use crate::env::{Env, WatchReceiver, sleep, timeout};
 use crate::error::{StoreError, io_at};
 use crate::faults::Faults;
 use crate::mutants;
@@ -25,6 +25,8 @@ use crate::watched::WatchReceiverOf;
 
 /// Delay before another attempt at a failed checkpoint.
 const RETRY: std::time::Duration = std::time::Duration::from_secs(5);
+/// Interval at which `apply` checks that the checkpoint which it waits for can come.
+const STUCK_CHECK: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// An overlay that is sealed but not yet in the tree.
 #[derive(Clone)]
@@ -32,6 +34,9 @@ pub(super) struct Sealed {
     marker: Marker,
     overlay: Arc<Overlay>,
 }
+
+/// The applied state has a segment file that is not written yet.
+struct RewritePending;
 
 /// Creates the tables over the tree, which the caller holds.
 pub(super) fn tables<E: Env>(
@@ -46,8 +51,15 @@ pub(super) fn tables<E: Env>(
 impl<E: Env> Replica<E> {
     /// Writes everything applied to the tree, and keeps it locked there.
     pub(crate) async fn checkpoint(&self, synced: &LogSynced) -> Result<MutexGuard<'_, Current<E>>, StoreError> {
-        let mut current = self.checkpoints.hold().await;
-        let Some(Sealed { marker, overlay }) = self.seal(&current) else { return Ok(current) };
+        let (mut current, sealed) = loop {
+            // The tree is not held meanwhile, since a snapshot from another node may be what ends the wait.
+            self.rewritten().await?;
+            let current = self.checkpoints.hold().await;
+            if let Ok(sealed) = self.seal(&current) {
+                break (current, sealed);
+            }
+        };
+        let Some(Sealed { marker, overlay }) = sealed else { return Ok(current) };
         if let Some(index) = marker.index() {
             synced(index).await.map_err(io_at("wait for the log of", self.segments.dir()))?;
         }
@@ -69,23 +81,26 @@ impl<E: Env> Replica<E> {
     }
 
     /// Seals the overlay, unless one is sealed already or nothing was applied since.
-    fn seal(&self, current: &Current<E>) -> Option<Sealed> {
+    fn seal(&self, current: &Current<E>) -> Result<Option<Sealed>, RewritePending> {
         let mut sealed = self.sealed();
         if sealed.is_none() {
             let mut state = self.write();
+            if !self.segments.pending().is_empty() {
+                return Err(RewritePending);
+            }
             // This answers the request, even if an install left nothing to write.
             self.unwritten_log_bytes.store(0, Ordering::Relaxed);
             self.checkpoint_asked.store(false, Ordering::Relaxed);
             let meta = state.coverage();
             if meta == current.marker().meta {
-                return None;
+                return Ok(None);
             }
             let sum = state.machine.rows_mut().sum();
             let overlay = state.machine.rows_mut().seal();
             let marker = Marker { meta, sum, segments: self.segments.manifest() };
             *sealed = Some(Sealed { marker, overlay });
         }
-        sealed.clone()
+        Ok(sealed.clone())
     }
 
     /// Counts bytes of log, and requests a checkpoint when one is due.
@@ -101,9 +116,10 @@ impl<E: Env> Replica<E> {
     /// Waits until the overlay may grow.
     pub(crate) async fn room(&self) {
         let is_full = || self.view(|machine| machine.rows().open_bytes()) >= 2 * self.config.overlay_bytes;
-        while is_full() {
+        // No checkpoint comes while a rewrite is stuck, and a later entry may replace it with one that can be fetched.
+        while is_full() && !self.is_rewrite_stuck.load(Ordering::Relaxed) {
             let mut checkpointed = self.checkpointed.subscribe();
-            if is_full() && checkpointed.changed().await.is_err() {
+            if is_full() && timeout::<E, _>(STUCK_CHECK, checkpointed.changed()).await.is_some_and(|it| it.is_err()) {
                 return;
             }
         }

@@ -3,17 +3,18 @@
 //! [`super::Segments`] reads and writes the files.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeBounds};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use unibus_machine::StoredDelivery;
+use unibus_machine::{Rewrite, StoredDelivery};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::SegmentEntry;
 use super::footer::{self, RoomRuns, RunAt, Summary};
-use super::format::{FileOwner, record_bytes};
+use super::format::{FileOwner, last_segment, record_bytes, rewrite_number};
+use super::horizon::Horizon;
 use crate::file_hash::FileHasher;
 
 /// Size from which on a run is split, so that a read never scans more than this to find its first record.
@@ -28,7 +29,13 @@ const CHUNK_OVERHEAD: u64 = 72;
 /// The files of a shard.
 pub struct Ledger {
     owner: FileOwner,
+    /// The sealed files on disk, by their last segment.
     sealed: BTreeMap<u64, Sealed>,
+    /// The files that the log has decided on and that are not written yet, by their last segment. The files that they
+    /// replace stay in `sealed` until then.
+    pending: BTreeMap<u64, Arc<Rewrite>>,
+    /// Number of rewritten files that have replaced others.
+    replacements: u64,
     /// Lengths of the files that were dropped, by id, until [`dropped_bytes`](Self::dropped_bytes) forgets them.
     dropped: BTreeMap<u64, u64>,
     open: Option<OpenSegment>,
@@ -50,6 +57,13 @@ pub struct Sealed {
     pub entry: SegmentEntry,
     /// The summary of its footer.
     pub summary: Arc<Summary>,
+}
+
+impl Sealed {
+    /// The number of its last segment.
+    pub fn last_segment(&self) -> u64 {
+        last_segment(self.entry.id)
+    }
 }
 
 /// The open file, to which records are appended.
@@ -88,6 +102,11 @@ impl OpenSegment {
         SegmentEntry { id: self.id, length: sum.length, hash: sum.hash, sealed }
     }
 
+    /// Encodes the footer for the records so far.
+    pub fn footer(&self, owner: FileOwner) -> (Summary, Bytes) {
+        footer::encode(owner, self.id, self.length(), &self.rooms, &self.hasher.blocks())
+    }
+
     /// Counts and hashes the next bytes.
     pub fn extend(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
@@ -124,6 +143,8 @@ impl Ledger {
         Self {
             owner,
             sealed: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            replacements: 0,
             dropped: BTreeMap::new(),
             open: None,
             tail: BTreeMap::new(),
@@ -136,8 +157,9 @@ impl Ledger {
 
     /// Adds a sealed file that was found on disk.
     pub fn adopt_sealed(&mut self, entry: SegmentEntry, summary: Summary) {
-        self.sealed.insert(entry.id, Sealed { entry, summary: Arc::new(summary) });
-        self.written = self.written.max((entry.id + 1, 0));
+        let last = last_segment(entry.id);
+        self.sealed.insert(last, Sealed { entry, summary: Arc::new(summary) });
+        self.written = self.written.max((last + 1, 0));
     }
 
     /// Adds the open file that was found on disk, with its records indexed.
@@ -173,25 +195,66 @@ impl Ledger {
                 ));
             }
         };
-        let data_bytes = open.length();
-        let (summary, footer) = footer::encode(self.owner, segment, data_bytes, &open.rooms, &open.hasher.blocks());
+        let (summary, footer) = open.footer(self.owner);
         self.push(&mut open, footer);
         let entry = open.entry(true);
         self.sealed.insert(segment, Sealed { entry, summary: Arc::new(summary) });
         Ok(entry)
     }
 
-    /// Removes a sealed file; false if there is none.
-    pub fn drop_sealed(&mut self, segment: u64) -> bool {
-        let Some(dropped) = self.sealed.remove(&segment) else { return false };
-        self.dropped.insert(segment, dropped.entry.length);
-        true
+    /// Removes the sealed file that ends with a segment, and returns the ids of the files on disk that it stood for.
+    pub fn drop_sealed(&mut self, last: u64) -> Vec<u64> {
+        let first = self.pending.remove(&last).map_or(last, |rewrite| rewrite.first);
+        self.drop_range(first, last)
     }
 
-    /// Bytes of dropped files from the id `from` on; earlier ones are forgotten.
-    pub fn dropped_bytes(&mut self, from: u64) -> u64 {
-        self.dropped = self.dropped.split_off(&from);
+    fn drop_range(&mut self, first: u64, last: u64) -> Vec<u64> {
+        let dropped: Vec<_> = self.sealed.extract_if(first..=last, |_, _| true).map(|(_, file)| file.entry).collect();
+        self.dropped.extend(dropped.iter().map(|entry| (entry.id, entry.length)));
+        dropped.iter().map(|entry| entry.id).collect()
+    }
+
+    /// Bytes of dropped files beyond the horizon; the others are forgotten.
+    pub fn dropped_bytes(&mut self, horizon: Horizon) -> u64 {
+        self.dropped.retain(|id, _| !horizon.covers(*id));
         self.dropped.values().sum()
+    }
+
+    /// Notes a file that is to be written. Pending files that it replaces are never written.
+    pub fn plan(&mut self, mut rewrite: Rewrite) {
+        let last = last_segment(rewrite.id);
+        for (_, earlier) in self.pending.extract_if(rewrite.first..=last, |_, _| true) {
+            rewrite.omissions.extend(&earlier.omissions);
+        }
+        self.pending.insert(last, Arc::new(rewrite));
+    }
+
+    /// The files that are to be written, ascending.
+    pub fn pending(&self) -> impl Iterator<Item = &Arc<Rewrite>> {
+        self.pending.values()
+    }
+
+    /// True if the file with this id is still to be written.
+    pub fn is_pending(&self, id: u64) -> bool {
+        self.pending.get(&last_segment(id)).is_some_and(|rewrite| rewrite.id == id)
+    }
+
+    /// Puts a file that was written in place of those that it replaces, and returns their ids. Does nothing if the file
+    /// is no longer wanted.
+    pub fn replace(&mut self, entry: SegmentEntry, summary: Summary) -> Vec<u64> {
+        if !self.is_pending(entry.id) {
+            return Vec::new();
+        }
+        let last = last_segment(entry.id);
+        let replaced = self.drop_sealed(last);
+        self.sealed.insert(last, Sealed { entry, summary: Arc::new(summary) });
+        self.replacements += 1;
+        replaced
+    }
+
+    /// A number that changes whenever records move to another file.
+    pub fn replacements(&self) -> u64 {
+        self.replacements
     }
 
     fn open_segment(&mut self, segment: u64) -> Result<(), String> {
@@ -237,12 +300,17 @@ impl Ledger {
 
     /// The sealed file with this id.
     pub fn sealed(&self, id: u64) -> Option<&Sealed> {
-        self.sealed.get(&id)
+        self.sealed.get(&last_segment(id)).filter(|sealed| sealed.entry.id == id)
+    }
+
+    /// The sealed files whose last segment is in a range, ascending.
+    pub fn sealed_in(&self, segments: impl RangeBounds<u64>) -> impl DoubleEndedIterator<Item = &Sealed> {
+        self.sealed.range(segments).map(|(_, sealed)| sealed)
     }
 
     /// True if there is such a file, sealed or open.
     pub fn lists(&self, id: u64) -> bool {
-        self.sealed.contains_key(&id) || self.open.as_ref().is_some_and(|open| open.id == id)
+        self.sealed(id).is_some() || self.open.as_ref().is_some_and(|open| open.id == id)
     }
 
     /// The runs of a room in the open file, with the file's id.
@@ -258,8 +326,8 @@ impl Ledger {
     }
 
     /// True if a sealed file is completely written.
-    pub fn is_written(&self, segment: u64) -> bool {
-        self.sealed.get(&segment).is_some_and(|sealed| self.written >= (segment, sealed.entry.length))
+    pub fn is_written(&self, id: u64) -> bool {
+        self.sealed(id).is_some_and(|sealed| rewrite_number(id) > 0 || self.written >= (id, sealed.entry.length))
     }
 
     /// Number of bytes that are not written yet.

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
 
 use super::footer::{Summary, TRAILER_BYTES};
-use super::format::{FileOwner, HEADER_BYTES};
+use super::format::{FileOwner, HEADER_BYTES, rewrite_number};
 use super::ledger::{Ledger, OpenSegment};
-use super::{SegmentEntry, segment_path};
+use super::{Horizon, SegmentEntry, segment_path};
 use crate::env::{Disk, DiskFile, Env, OpenMode, create_dir_durable};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::open_whole;
@@ -49,7 +49,7 @@ pub async fn load<E: Env>(
 
 /// Loads the footer of a sealed file, after checking its header and length. The records are verified when
 /// they are read.
-async fn load_sealed<E: Env>(
+pub(super) async fn load_sealed<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
@@ -128,9 +128,10 @@ async fn check_header<F: DiskFile>(file: &F, path: &Path, owner: FileOwner, segm
 
 /// Removes files that the manifest does not list; replay writes them again.
 async fn trim<E: Env>(env: &E, dir: &Path, manifest: &[SegmentEntry], keep: &BTreeSet<u64>) -> Result<(), StoreError> {
-    // Files newer than the base are written again from the beginning.
-    let last = manifest.iter().map(|entry| entry.id).max().unwrap_or(0);
-    let keep: BTreeSet<_> = keep.range(..last).map(|id| segment_path(dir, *id)).collect();
+    // Files newer than the base are appended to again from the beginning. A rewritten one is replaced as a whole.
+    let base = Horizon::of(manifest.iter().map(|entry| entry.id));
+    let keep = keep.iter().filter(|id| base.covers(**id) || rewrite_number(**id) > 0);
+    let keep: BTreeSet<_> = keep.map(|id| segment_path(dir, *id)).collect();
     // A map, because there may be tens of thousands of files.
     let listed: BTreeMap<_, _> = manifest.iter().map(|entry| (segment_path(dir, entry.id), entry)).collect();
     for name in env.disk().list(dir).await.map_err(io_at("list", dir))? {

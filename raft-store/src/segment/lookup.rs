@@ -3,6 +3,7 @@
 //! A room's sequences only grow from file to file, so the search goes back from the newest file, or starts
 //! where the room was last found. Recently used footer pages and runs stay in memory.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use unibus_proto::id::RoomId;
@@ -12,7 +13,7 @@ use super::footer::{RoomEntry, RoomRuns, Summary};
 use super::format::Run;
 use super::ledger::Sealed;
 use super::lru::Lru;
-use super::{Segments, TimelineError};
+use super::{SegmentEntry, Segments, TimelineError};
 use crate::env::Env;
 
 /// Rooms in cached footer pages: about 3 MiB.
@@ -56,6 +57,17 @@ pub(super) enum Found {
 impl<E: Env> Segments<E> {
     /// Finds the runs that contain `from` and the following sequences in the same file.
     pub(super) async fn locate(&self, room: RoomId, from: Sequence) -> Result<Found, TimelineError> {
+        loop {
+            let before = self.ledger().replacements();
+            let found = self.locate_once(room, from).await;
+            // A search misses records that move to a file which it has already passed.
+            if self.ledger().replacements() == before {
+                return found;
+            }
+        }
+    }
+
+    async fn locate_once(&self, room: RoomId, from: Sequence) -> Result<Found, TimelineError> {
         let open = {
             let ledger = self.ledger();
             let open = ledger.open_runs(room);
@@ -87,15 +99,15 @@ impl<E: Env> Segments<E> {
             && let Some(entry) = self.entry(&sealed, room).await?
         {
             if from >= entry.end() {
-                return self.search_forward(room, from, sealed.entry.id).await;
+                return self.search_forward(room, from, sealed.last_segment()).await;
             }
             if from >= entry.first {
                 return Ok(Some((sealed, entry)));
             }
-            below = sealed.entry.id;
+            below = sealed.last_segment();
         }
         while let Some(sealed) = self.before(below) {
-            below = sealed.entry.id;
+            below = sealed.last_segment();
             if let Some(entry) = self.entry(&sealed, room).await?
                 && from >= entry.first
             {
@@ -111,7 +123,7 @@ impl<E: Env> Segments<E> {
         from: Sequence,
         after: u64,
     ) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
-        let later: Vec<_> = self.ledger().all_sealed().filter(|sealed| sealed.entry.id > after).cloned().collect();
+        let later: Vec<_> = self.ledger().sealed_in(after + 1..).cloned().collect();
         for sealed in later {
             if let Some(entry) = self.entry(&sealed, room).await?
                 && from < entry.end()
@@ -145,8 +157,8 @@ impl<E: Env> Segments<E> {
         Ok(open)
     }
 
-    fn before(&self, id: u64) -> Option<Sealed> {
-        self.ledger().all_sealed().rev().find(|sealed| sealed.entry.id < id).cloned()
+    fn before(&self, segment: u64) -> Option<Sealed> {
+        self.ledger().sealed_in(..segment).next_back().cloned()
     }
 
     fn remember(&self, room: RoomId, sealed: Sealed, entry: RoomEntry) -> (Sealed, RoomEntry) {
@@ -162,17 +174,41 @@ impl<E: Env> Segments<E> {
         let entries = match known {
             Some(entries) => entries,
             None => {
-                let range = sealed.summary.page(page);
-                let at = range.start;
-                let bytes = self.bytes(segment, range).await?;
-                let entries = Summary::decode_page(self.owner, segment, at, &bytes);
-                let entries = Arc::new(entries.map_err(|found| self.corrupt(segment, at, &found))?);
+                let entries = Arc::new(self.page(sealed, page).await?);
                 self.index().pages.put((segment, page), entries.len(), entries.clone());
                 entries
             }
         };
         let found = entries.binary_search_by_key(&room, |entry| entry.room);
         Ok(found.ok().map(|at| entries[at]))
+    }
+
+    /// All rooms of a sealed file with their runs. It bypasses the cache, which is for readers.
+    pub(super) async fn contents(&self, sealed: &Sealed) -> Result<Vec<(RoomId, RoomRuns)>, TimelineError> {
+        let Sealed { entry: SegmentEntry { id, .. }, summary } = sealed;
+        let mut rooms = Vec::new();
+        for page in 0..summary.pages() {
+            let entries = self.page(sealed, page).await?;
+            let (Some(first), Some(last)) = (entries.first(), entries.last()) else { continue };
+            let begin = summary.runs_of(first).start;
+            let bytes = self.bytes(*id, begin..summary.runs_of(last).end).await?;
+            for entry in &entries {
+                let Range { start, end } = summary.runs_of(entry);
+                let own = &bytes[(start - begin) as usize..(end - begin) as usize];
+                let runs = entry.decode_runs(self.owner, *id, start, own);
+                rooms.push((entry.room, runs.map_err(|found| self.corrupt(*id, start, &found))?));
+            }
+        }
+        Ok(rooms)
+    }
+
+    /// Reads a page of a footer.
+    pub(super) async fn page(&self, sealed: &Sealed, page: usize) -> Result<Vec<RoomEntry>, TimelineError> {
+        let id = sealed.entry.id;
+        let range = sealed.summary.page(page);
+        let at = range.start;
+        let bytes = self.bytes(id, range).await?;
+        Summary::decode_page(self.owner, id, at, &bytes).map_err(|found| self.corrupt(id, at, &found))
     }
 
     async fn runs(&self, sealed: &Sealed, entry: &RoomEntry) -> Result<Arc<RoomRuns>, TimelineError> {

@@ -4,12 +4,17 @@
 //! they are cut to the lengths in the snapshot, and replay writes the rest again, with the same bytes. Every
 //! read verifies checksum, room and sequence; data that does not match is never returned but reported as
 //! [`TimelineError::Corrupt`].
+//!
+//! Sealed files never change. To get rid of deleted records, the log replaces them with a new file (`rewrite.rs`).
 
+mod copy;
+mod horizon;
 mod ledger;
 mod load;
 mod lookup;
 mod lru;
 mod read;
+mod rewrite;
 mod scrub;
 mod write;
 
@@ -26,6 +31,8 @@ use crate::env::{Disk, Env, OpenMode};
 use crate::error::StoreError;
 use crate::watched::Watched;
 
+pub(crate) use copy::CopyError;
+pub(crate) use horizon::Horizon;
 use ledger::Ledger;
 use lookup::IndexCache;
 pub use unibus_proto::stored::FileOwner;
@@ -38,7 +45,7 @@ const FILES_MAX: usize = 64;
 /// A segment file in a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentEntry {
-    /// The segment's id in the shard.
+    /// The file's id in the shard.
     pub id: u64,
     /// Size in bytes: all of a sealed file, or a prefix of the open one.
     pub length: u64,
@@ -79,6 +86,8 @@ pub struct Segments<E: Env> {
     writer: Writer,
     /// Damaged files, found by reads and scrubbing.
     damaged: Watched<E, BTreeSet<u64>>,
+    /// Number of rewrites that were applied since the start.
+    planned: Watched<E, u64>,
 }
 
 /// Open files, by segment.
@@ -96,12 +105,18 @@ pub fn segments_dir(group_dir: &Path) -> PathBuf {
 
 /// The file of segment `id` in `dir`.
 pub fn segment_path(dir: &Path, id: u64) -> PathBuf {
-    dir.join(format!("{id:012}.segment"))
+    let last = format::last_segment(id);
+    dir.join(match format::rewrite_number(id) {
+        0 => format!("{last:012}.segment"),
+        rewrite => format!("{last:012}-{rewrite}.segment"),
+    })
 }
 
 /// The segment id from a file name.
 pub fn segment_id(name: &str) -> Option<u64> {
-    name.strip_suffix(".segment")?.parse().ok()
+    let stem = name.strip_suffix(".segment")?;
+    let (last, rewrite) = stem.split_once('-').unwrap_or((stem, "0"));
+    Some(format::rewritten_id(last.parse().ok()?, rewrite.parse().ok()?))
 }
 
 impl<E: Env> Segments<E> {
@@ -126,6 +141,7 @@ impl<E: Env> Segments<E> {
             files: Mutex::new(OpenFiles { by_segment: BTreeMap::new(), epoch: 0 }),
             writer: Writer::default(),
             damaged: Watched::new(BTreeSet::new()),
+            planned: Watched::new(0),
         })
     }
 
@@ -154,21 +170,25 @@ impl<E: Env> Segments<E> {
         self.ledger().lists(id)
     }
 
-    /// Removes a sealed file from the index once none of its records is in use. The file itself is deleted
-    /// when no snapshot lists it either.
-    pub fn drop_sealed(&self, id: u64) -> bool {
-        self.index().clear();
-        let is_dropped = self.ledger().drop_sealed(id);
-        // A file that stays open keeps its space on disk even without a name.
-        let mut files = self.files();
-        files.by_segment.remove(&id);
-        files.epoch += 1;
-        is_dropped
+    /// Removes the sealed file that ends with a segment from the index, once none of its records is in use. The file
+    /// itself is deleted when no snapshot lists it either.
+    pub fn drop_sealed(&self, last: u64) -> bool {
+        let dropped = self.ledger().drop_sealed(last);
+        self.close(&dropped);
+        !dropped.is_empty()
     }
 
-    /// Bytes of the files from the id `from` on that were dropped since the start of the node.
-    pub(crate) fn dropped_bytes(&self, from: u64) -> u64 {
-        self.ledger().dropped_bytes(from)
+    /// Forgets what is cached of files, and closes them: an open file keeps its space on disk even without a name.
+    fn close(&self, ids: &[u64]) {
+        self.index().clear();
+        let mut files = self.files();
+        files.by_segment.retain(|id, _| !ids.contains(id));
+        files.epoch += 1;
+    }
+
+    /// Bytes of the files beyond a horizon that were dropped since the start of the node.
+    pub(crate) fn dropped_bytes(&self, horizon: Horizon) -> u64 {
+        self.ledger().dropped_bytes(horizon)
     }
 
     /// Number of bytes in memory that are not written yet.

@@ -49,7 +49,7 @@ impl<E: Env> Segments<E> {
         bytes_max: usize,
         count_max: usize,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let mut batch = Batch { out: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_enough: false };
+        let mut batch = Batch::new(bytes_max, count_max);
         let mut next = from;
         while !batch.is_full() {
             next = match self.locate(room, next).await? {
@@ -97,6 +97,19 @@ impl<E: Env> Segments<E> {
     ) -> Result<Sequence, TimelineError> {
         let bytes = self.bytes(run.segment, run.offset..run.offset + u64::from(run.bytes)).await?;
         self.take_run(room, first, from, &run, bytes, batch)
+    }
+
+    /// Verifies the records of a run, and returns those from `from` on.
+    pub(super) fn decode_run(
+        &self,
+        room: RoomId,
+        (first, run): (Sequence, Run),
+        from: Sequence,
+        bytes: Bytes,
+    ) -> Result<Vec<StoredDelivery>, TimelineError> {
+        let mut all = Batch::new(usize::MAX, usize::MAX);
+        self.take_run(room, first, from, &run, bytes, &mut all)?;
+        Ok(all.out)
     }
 
     /// Verifies the records of a run and takes those from `from` on. Returns the sequence after the run.
@@ -176,6 +189,10 @@ struct Batch {
 }
 
 impl Batch {
+    fn new(bytes_max: usize, count_max: usize) -> Self {
+        Self { out: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_enough: false }
+    }
+
     fn is_full(&self) -> bool {
         self.is_enough || self.out.len() >= self.count_max || (!self.out.is_empty() && self.bytes >= self.bytes_max)
     }

@@ -43,11 +43,7 @@ impl<E: Env> Segments<E> {
 
     /// Notes that a damaged file was repaired, perhaps in a new file of the same name.
     pub(crate) fn mended(&self, id: u64) {
-        self.index().clear();
-        let mut files = self.files();
-        files.by_segment.remove(&id);
-        files.epoch += 1;
-        drop(files);
+        self.close(&[id]);
         self.damaged.update(|damaged| _ = damaged.remove(&id));
     }
 

@@ -137,6 +137,11 @@ impl<E: Env> Segments<E> {
         lock(&self.writer.state).gives_up = true;
     }
 
+    /// True once the store stops.
+    pub(super) fn gives_up(&self) -> bool {
+        lock(&self.writer.state).gives_up
+    }
+
     /// Writes out all appended bytes and makes them durable, while `apply` continues.
     pub async fn sync(&self) -> io::Result<()> {
         let (todo, made) = {

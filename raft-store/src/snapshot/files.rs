@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::SnapshotData;
 use crate::env::{Disk, Env, remove_in_steps, spawn};
 use crate::error::{StoreError, io_at};
-use crate::segment::segment_id;
+use crate::segment::{Horizon, segment_id};
 use crate::types::LogId;
 
 /// Suffix of a manifest.
@@ -52,12 +52,17 @@ pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) ->
     Ok(())
 }
 
-/// Removes the segment files before `end` that were dropped, which are those that no snapshot needs. Later
+/// Removes the segment files within `horizon` that were dropped, which are those that no snapshot needs. Later
 /// files are newer than the newest snapshot and are left alone.
-pub async fn sweep_segments<E: Env>(env: &E, dir: &Path, end: u64, needed: &BTreeSet<u64>) -> Result<(), StoreError> {
+pub async fn sweep_segments<E: Env>(
+    env: &E,
+    dir: &Path,
+    horizon: Horizon,
+    needed: &BTreeSet<u64>,
+) -> Result<(), StoreError> {
     let mut gone = vec![];
     for name in env.disk().list(dir).await.map_err(io_at("list", dir))? {
-        if segment_id(&name).is_some_and(|id| id < end && !needed.contains(&id)) {
+        if segment_id(&name).is_some_and(|id| horizon.covers(id) && !needed.contains(&id)) {
             let (path, to) = (dir.join(&name), dir.join(format!("{name}{GONE_SUFFIX}")));
             match env.disk().rename(&path, &to).await {
                 Ok(()) => gone.push(to),
@@ -82,9 +87,10 @@ pub fn segments_of<'a>(listed: impl IntoIterator<Item = &'a SnapshotData>) -> BT
     listed.into_iter().flat_map(|data| data.manifest.segments.iter().map(|entry| entry.id)).collect()
 }
 
-/// The id after the last segment that snapshots list.
-pub fn segments_end<'a>(listed: impl IntoIterator<Item = &'a SnapshotData>) -> u64 {
-    segments_of(listed).last().map_or(0, |last| last + 1)
+/// The ids of the segment files in a directory, with those that are being removed.
+pub async fn segments_in<E: Env>(env: &E, dir: &Path) -> Result<BTreeSet<u64>, StoreError> {
+    let names = env.disk().list(dir).await.map_err(io_at("list", dir))?;
+    Ok(names.iter().filter_map(|name| segment_id(name.strip_suffix(GONE_SUFFIX).unwrap_or(name))).collect())
 }
 
 async fn remove<E: Env>(env: &E, path: &Path) {

@@ -7,12 +7,12 @@
 //! and found valid. The node can then still start from the newer one, and from the tables, which are at least
 //! as new.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use super::{KEPT, SnapshotData, Snapshots, manifest, segments_of, stage, verify_rows};
-use crate::env::Env;
-use crate::error::StoreError;
+use super::{KEPT, SnapshotData, Snapshots, files, manifest, segments_of, stage, verify_rows};
+use crate::env::{Disk, Env};
+use crate::error::{StoreError, io_at};
 use crate::segment::Segments;
 
 impl<E: Env> Snapshots<E> {
@@ -26,7 +26,7 @@ impl<E: Env> Snapshots<E> {
             let dropped = data.manifest.segments.iter().filter(|entry| !segments.lists(entry.id));
             spare.extend(dropped.map(|entry| (entry.id, entry.length)));
         }
-        spare.values().sum::<u64>() + segments.dropped_bytes(self.segments_end.load(Ordering::Relaxed))
+        spare.values().sum::<u64>() + segments.dropped_bytes(self.horizon())
     }
 
     /// Removes files that only older snapshots than `newest` list, when nothing was applied since that one.
@@ -36,6 +36,9 @@ impl<E: Env> Snapshots<E> {
         if self.current().is_none_or(|current| current.path != newest.path) {
             return Ok(true);
         }
+        if self.is_damaged.swap(false, Ordering::Relaxed) {
+            return Ok(false);
+        }
         let needed = segments_of([newest]);
         if self.older().is_some_and(|older| !segments_of([&older]).is_subset(&needed)) {
             return self.retire_older().await;
@@ -43,6 +46,37 @@ impl<E: Env> Snapshots<E> {
         // A snapshot that was being sent may have kept files until now.
         self.sweep(newest).await;
         Ok(true)
+    }
+
+    /// Deletes the older snapshot if it ends before `index`, which the newest one must reach, and removes the files that
+    /// nothing lists. Returns false if the newest one is damaged: it must be built again, and nothing is removed.
+    pub(crate) async fn forget_before(&self, index: u64) -> Result<bool, StoreError> {
+        let _changing = self.changing.lock().await;
+        if self.older().is_some_and(|older| older.index() < Some(index)) {
+            let is_valid = self.retire_older().await?;
+            self.is_damaged.store(!is_valid, Ordering::Relaxed);
+            return Ok(is_valid);
+        }
+        if let Some(newest) = self.current() {
+            self.sweep(&newest).await;
+        }
+        Ok(true)
+    }
+
+    /// True if a snapshot that is kept or being sent needs the log at `index`.
+    pub(crate) fn needs_log(&self, index: u64) -> bool {
+        self.followed().iter().any(|data| data.index() < Some(index))
+    }
+
+    /// The segment files on disk that were dropped or replaced before the newest snapshot. Files that it does not name
+    /// stay removed after a power cut.
+    pub(crate) async fn obsolete_segments(&self) -> Result<BTreeSet<u64>, StoreError> {
+        let _changing = self.changing.lock().await;
+        let current = segments_of(&self.current());
+        let mut found = files::segments_in(&self.env, &self.segments_dir).await?;
+        self.env.disk().sync_dir(&self.segments_dir).await.map_err(io_at("sync", &self.segments_dir))?;
+        found.retain(|id| self.horizon().covers(*id) && !current.contains(id));
+        Ok(found)
     }
 
     /// Deletes the older snapshot when there is no space to write another one. The log still begins after the
@@ -77,7 +111,7 @@ impl<E: Env> Snapshots<E> {
             }
             Err(error) => return Err(error),
         }
-        tracing::info!(group = %self.owner.group, index = ?older.index(), "removed the older snapshot early to free its space");
+        tracing::debug!(group = %self.owner.group, index = ?older.index(), "removed the older snapshot early to free its files");
         self.kept().retain(|data| data.path != older.path);
         // Its files stay while a clone exists.
         drop(older);

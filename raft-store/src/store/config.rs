@@ -79,6 +79,8 @@ pub struct StoreConfig {
     pub segment_bytes: u64,
     /// Limit on the rate of all snapshots that are sent to other nodes, so that publishing goes on meanwhile.
     pub snapshot_bytes_per_second: u64,
+    /// Limit on the rate at which all groups together read segments in order to rewrite them.
+    pub compaction_bytes_per_second: u64,
     /// Limit on the rate at which sealed segments are verified in the background; 0 turns this off. A full
     /// round takes an hour or more.
     pub scrub_bytes_per_second: u64,
@@ -112,6 +114,7 @@ impl Default for StoreConfig {
             timeline_tail_bytes: 16 << 20,
             segment_bytes: SEGMENT_BYTES,
             snapshot_bytes_per_second: 16 << 20,
+            compaction_bytes_per_second: 32 << 20,
             scrub_bytes_per_second: 2 << 20,
             disk_patience: Duration::from_secs(30),
             space: SpaceMarks::default(),

@@ -2,8 +2,11 @@
 //!
 //! Names: `<generation>.wal` is in use, `spare-<n>` is ready (its contents do not matter), `*.tmp` is in
 //! preparation or about to be removed.
+//!
+//! A recycled file keeps its old entries until they are overwritten. A wipe therefore *leaves* all files that were ever
+//! written to: they are removed instead of being used again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -37,6 +40,14 @@ pub(super) fn padding(bytes: u64, align: u64) -> Bytes {
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: VecDeque<String>,
+    /// Those of them that hold only zeros.
+    blank: BTreeSet<String>,
+    /// Files that were left, and wait for their removal.
+    left: Vec<String>,
+    /// Files in use before this generation are left once they are recycled.
+    left_before: u64,
+    /// The generation after the file that was recycled last.
+    recycled_before: u64,
     named: u64,
     /// True while a task removes surplus files.
     shrink: bool,
@@ -46,7 +57,13 @@ impl Spares {
     pub fn found(names: Vec<String>) -> Self {
         let number = |name: &String| name.strip_prefix("spare-").and_then(|number| number.parse().ok());
         let named = names.iter().filter_map(number).max().unwrap_or(0);
-        Self { ready: names.into(), named, shrink: false }
+        Self { ready: names.into(), named, ..Self::default() }
+    }
+
+    fn add_blank(&mut self, name: String) {
+        self.blank.retain(|blank| self.ready.contains(blank));
+        self.blank.insert(name.clone());
+        self.ready.push_back(name);
     }
 
     fn new_name(&mut self) -> String {
@@ -93,13 +110,23 @@ impl<E: Env> FileSet<E> {
         Ok((file, End { tag, file_bytes, number: header.number, crc, last_frame: (0, bytes), covered: true }))
     }
 
+    /// Leaves the spare files that were written to, and the files in use before `generation`.
+    pub fn leave(&self, generation: u64) {
+        let spares = &mut *lock(&self.spares);
+        let (blank, used): (Vec<_>, Vec<_>) = spares.ready.drain(..).partition(|name| spares.blank.contains(name));
+        spares.ready = blank.into();
+        spares.left.extend(used);
+        spares.left_before = generation;
+        let _ = self.pool.send(());
+    }
+
     /// Prepares the first file, if spare files are configured.
     pub async fn prepare(&self) -> io::Result<()> {
         let (env, config) = (&self.shared.env, &self.shared.config);
         if config.spare_files > 0 {
             let name = lock(&self.spares).new_name();
             fill(env, (&self.shared.dir, &name), config.file_bytes, None).await?;
-            lock(&self.spares).ready.push_back(name);
+            lock(&self.spares).add_blank(name);
         }
         Ok(())
     }
@@ -169,11 +196,40 @@ impl<E: Env> FileSet<E> {
         // generations in use must have no gap.
         disk.sync_dir(&self.shared.dir).await?;
         let mut spares = lock(&self.spares);
-        spares.ready.extend(name);
+        spares.recycled_before = generation + 1;
+        if generation < spares.left_before {
+            spares.left.extend(name);
+        } else {
+            spares.ready.extend(name);
+        }
         if spares.ready.len() > config.kept_files && !std::mem::replace(&mut spares.shrink, true) {
             spawn::<E>(shrink(Arc::downgrade(&self.shared), self.spares.clone()));
         }
         Ok(())
+    }
+}
+
+/// Removes the files that were left so far. Returns true if no file from before `generation` exists any more.
+pub(super) async fn remove_left<E: Env>(
+    shared: &Shared<E>,
+    spares: &Mutex<Spares>,
+    generation: u64,
+) -> io::Result<bool> {
+    let disk = shared.env.disk();
+    loop {
+        let name = {
+            let spares = lock(spares);
+            match spares.left.first() {
+                Some(name) => name.clone(),
+                None => return Ok(spares.recycled_before >= generation && !spares.shrink),
+            }
+        };
+        // If the node stops halfway, the next start removes the file because of its size.
+        match remove_in_steps::<E>(disk, &shared.dir.join(&name), || true).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => disk.sync_dir(&shared.dir).await?,
+        }
+        lock(spares).left.retain(|left| *left != name);
     }
 }
 
@@ -248,7 +304,7 @@ async fn fill_pool<E: Env>(
                 return Err(error);
             }
         }
-        lock(spares).ready.push_back(name);
+        lock(spares).add_blank(name);
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::id::{ClusterId, GroupId};
 
 use super::error::WalError;
-use super::files::{FILE_BYTES_MAX, FileSet, Spares, start_pool};
+use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_left, start_pool};
 use super::frame::{ALIGN, align_up};
 use super::handle::GroupLog;
 use super::ledger::Ledger;
@@ -29,11 +29,12 @@ use crate::env::{Disk, DiskFile, Env, OpenMode, create_dir_durable, spawn};
 pub struct Wal<E: Env> {
     pub(super) shared: Arc<Shared<E>>,
     queue: mpsc::UnboundedSender<Request>,
+    spares: Arc<Mutex<Spares>>,
 }
 
 impl<E: Env> Clone for Wal<E> {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), queue: self.queue.clone() }
+        Self { shared: self.shared.clone(), queue: self.queue.clone(), spares: self.spares.clone() }
     }
 }
 
@@ -112,11 +113,11 @@ impl<E: Env> Wal<E> {
         let spares = Arc::new(Mutex::new(spares));
         let (pool, taken) = mpsc::unbounded_channel();
         start_pool(&shared, spares.clone(), taken);
-        let files = FileSet { shared: shared.clone(), cluster, spares, pool };
+        let files = FileSet { shared: shared.clone(), cluster, spares: spares.clone(), pool };
         let (queue, requests) = mpsc::unbounded_channel();
         let writer = Writer { shared: shared.clone(), queue: requests, files, file, ledger, end, padded_until: 0 };
         spawn::<E>(writer.run());
-        Self { shared, queue }
+        Self { shared, queue, spares }
     }
 
     /// The handle of a group. A group that was never written to is empty.
@@ -127,6 +128,20 @@ impl<E: Env> Wal<E> {
     /// The groups that the WAL knows.
     pub fn groups(&self) -> Vec<GroupId> {
         self.shared.all_groups().iter().map(|group| group.id).collect()
+    }
+
+    /// Writes all waiting requests, and continues in a file that was never written to. Earlier files are not used again
+    /// once all groups have purged past them. Returns the generation of the new file; `None` if there is no space.
+    pub async fn leave_files(&self) -> io::Result<Option<u64>> {
+        let (reply, left) = oneshot::channel();
+        self.queue.send(Request::Leave(reply)).map_err(|_| self.shared.closed())?;
+        left.await.map_err(|_| self.shared.closed())
+    }
+
+    /// Removes the files that were [left](Self::leave_files) and are no longer needed. Returns true if no file from
+    /// before `generation` exists any more.
+    pub async fn remove_left_files(&self, generation: u64) -> io::Result<bool> {
+        remove_left(&self.shared, &self.spares, generation).await
     }
 
     /// The statistics since the WAL was opened.

@@ -44,6 +44,8 @@ pub(super) enum Request {
     Barrier(Done),
     /// Asks the writer to write a commit index when there is time.
     Wake,
+    /// Continues in a file that was never written to. Answers with its generation, or `None` if there is no space.
+    Leave(oneshot::Sender<Option<u64>>),
     /// Stops the writer.
     Shutdown(oneshot::Sender<()>),
 }

@@ -48,6 +48,7 @@ struct Round {
     appends: Vec<(Append, u64)>,
     dones: Vec<Done>,
     shutdown: Option<oneshot::Sender<()>>,
+    leave: Option<oneshot::Sender<Option<u64>>>,
     purges: bool,
 }
 
@@ -62,6 +63,7 @@ impl Round {
             }
             Request::Barrier(done) => self.dones.push(done),
             Request::Wake => {}
+            Request::Leave(reply) => self.leave = Some(reply),
             Request::Shutdown(reply) => self.shutdown = Some(reply),
         }
     }
@@ -91,7 +93,8 @@ impl Round {
 
     /// True if nobody waits for this round.
     fn is_patient(&self) -> bool {
-        self.rows.is_empty() && self.dones.is_empty() && self.appends.is_empty() && self.shutdown.is_none()
+        let is_asked = self.shutdown.is_some() || self.leave.is_some();
+        self.rows.is_empty() && self.dones.is_empty() && self.appends.is_empty() && !is_asked
     }
 
     /// The planted bug: acknowledges requests that are not on disk.
@@ -183,7 +186,25 @@ impl<E: Env> Writer<E> {
         if round.purges {
             self.files.recycle(&mut self.ledger, generation).await?;
         }
+        if let Some(reply) = round.leave.take() {
+            let _ = reply.send(self.leave().await?);
+        }
         Ok(())
+    }
+
+    /// Continues in a file that was never written to, and returns its generation; `None` if there is no space for it.
+    async fn leave(&mut self) -> io::Result<Option<u64>> {
+        let generation = self.end.tag.generation + 1;
+        self.files.leave(generation);
+        let (file, end) = match self.files.advance(Some(&self.end), &self.ledger, 0).await {
+            Err(error) if is_full(&error) => return Ok(None),
+            advanced => advanced?,
+        };
+        self.file = file;
+        self.end = end;
+        self.shared.frames.store(self.end.number, Ordering::Relaxed);
+        self.files.recycle(&mut self.ledger, generation).await?;
+        Ok(Some(generation))
     }
 
     /// True if the next frame, which holds `round`, is padded.

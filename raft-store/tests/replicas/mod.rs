@@ -1,6 +1,7 @@
 //! Several stores over an in-memory network.
 
 mod catch_up;
+mod compaction;
 mod lab;
 mod old_copies;
 mod reads;

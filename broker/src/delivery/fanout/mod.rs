@@ -99,6 +99,7 @@ fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event
         Event::Appended { .. }
         | Event::SegmentCut { .. }
         | Event::SegmentSealed { .. }
+        | Event::SegmentsRewritten(_)
         | Event::SegmentDropped { .. } => {}
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use unibus_machine::FEATURE_LEVEL;
@@ -29,6 +30,8 @@ const LEASE: Duration = Duration::from_secs(60);
 const PARTS_MAX: usize = 4;
 /// Attempts to read a group that has no leader, which takes 2 s each.
 const ATTEMPTS: u32 = 5;
+/// Longest wait for deleted messages to leave the segments. A backup that holds some is better than none.
+const WIPE_PATIENCE: Duration = Duration::from_secs(20);
 /// Pause before another attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -103,6 +106,11 @@ impl<E: Env> Service<E> {
         let Some(_begin) = next::<E, _>(&mut wanted).await? else { return Ok(()) };
         tracing::info!(actor = caller.actor(), "a backup begins");
         send::<E>(parts, Part::Source(self.backup_source())).await?;
+        let shards = self.shards().ids().filter(|group| !group.is_meta());
+        let rewritten = join_all(shards.map(|shard| self.rewrite_deleted(shard)));
+        if timeout::<E, _>(WIPE_PATIENCE, rewritten).await.is_none_or(|all| all.iter().any(Result::is_err)) {
+            tracing::warn!("the backup goes on before all deleted messages have left the segments, and may hold some");
+        }
         for group in self.shards().ids() {
             let snapshot = self.export(group).await?;
             let files = snapshot.files().map(|sum| BackupFile { hash: sum.hash.to_vec().into(), length: sum.length });
@@ -121,6 +129,16 @@ impl<E: Env> Service<E> {
             self.may_back_up(caller)?;
             let delay = |bytes| pace.delay(began.elapsed(), self.entries(), bytes, bytes_per_second);
             send_file(exported, &file, parts, delay).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until no segment of a shard has the bytes of a message that was deleted before the call.
+    async fn rewrite_deleted(&self, shard: GroupId) -> Outcome<()> {
+        self.confirm(shard).await?;
+        let number = self.shards().begin_wipe(shard).await?;
+        while self.shards().group(shard)?.view(|machine| machine.wipes().done) < number {
+            sleep::<E>(PAUSE).await;
         }
         Ok(())
     }

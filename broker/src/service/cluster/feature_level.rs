@@ -84,8 +84,13 @@ impl<E: Env> Service<E> {
 
     /// Fails unless every node knows the work queues of level 9, and enables them in all shards.
     pub(in crate::service) async fn enable_work_queues(&self, what: &str) -> Outcome<()> {
+        self.enable_level(what, WORK_QUEUES_LEVEL).await
+    }
+
+    /// Fails unless every node knows a level, and enables it in all shards.
+    pub(in crate::service) async fn enable_level(&self, what: &str, level: u32) -> Outcome<()> {
         self.raise_level().await;
-        self.needs_level(what, WORK_QUEUES_LEVEL).await?;
+        self.needs_level(what, level).await?;
         self.raise_shards().await
     }
 

@@ -7,6 +7,7 @@ pub(super) mod directory;
 mod entry_keys;
 pub(super) mod ephemeral;
 pub(super) mod epochs;
+mod erasure;
 mod filters;
 mod keyrings;
 pub(super) mod messages;

@@ -63,6 +63,7 @@ fn default_of(key: &str, file: &NodeFile) -> String {
         "store.wal_file_bytes" => store().wal.file_bytes.to_string(),
         "store.checkpoint_log_bytes" => store().checkpoint_log_bytes.to_string(),
         "store.snapshot_log_bytes" => store().snapshot_log_bytes.to_string(),
+        "store.compaction_bytes_per_second" => store().compaction_bytes_per_second.to_string(),
         "store.segment_bytes" => store().segment_bytes.to_string(),
         "store.snapshot_bytes_per_second" => store().snapshot_bytes_per_second.to_string(),
         "timing.heartbeat_ms" => timing()[0].as_millis().to_string(),

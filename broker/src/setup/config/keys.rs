@@ -45,6 +45,7 @@ pub const NODE_KEYS: &[&str] = &[
     "store.snapshot_log_bytes",
     "store.segment_bytes",
     "store.snapshot_bytes_per_second",
+    "store.compaction_bytes_per_second",
     "store.disk_low_bytes",
     "store.disk_reserve_bytes",
     "cluster.id",
@@ -85,6 +86,7 @@ const OVERRIDABLE: &[&str] = &[
     "store.checkpoint_log_bytes",
     "store.snapshot_log_bytes",
     "store.snapshot_bytes_per_second",
+    "store.compaction_bytes_per_second",
     "store.disk_low_bytes",
     "store.disk_reserve_bytes",
 ];

@@ -45,6 +45,9 @@ pub struct StoreSection {
     /// Limit for all snapshots that the node sends to other nodes together, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes_per_second: Option<u64>,
+    /// Limit for all segment files that the node reads in order to rewrite them, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compaction_bytes_per_second: Option<u64>,
 }
 
 impl StoreSection {
@@ -60,6 +63,7 @@ impl StoreSection {
             ("snapshot_log_bytes", self.snapshot_log_bytes),
             ("segment_bytes", self.segment_bytes),
             ("snapshot_bytes_per_second", self.snapshot_bytes_per_second),
+            ("compaction_bytes_per_second", self.compaction_bytes_per_second),
         ];
         for (key, found) in sizes {
             if let Some(found) = found.filter(|found| !(SIZE_MIN..=u64::from(u32::MAX)).contains(found)) {
@@ -80,6 +84,9 @@ impl StoreSection {
             snapshot_log_bytes: self.snapshot_log_bytes.unwrap_or(defaults.snapshot_log_bytes),
             segment_bytes: self.segment_bytes.unwrap_or(defaults.segment_bytes),
             snapshot_bytes_per_second: self.snapshot_bytes_per_second.unwrap_or(defaults.snapshot_bytes_per_second),
+            compaction_bytes_per_second: self
+                .compaction_bytes_per_second
+                .unwrap_or(defaults.compaction_bytes_per_second),
             ..defaults
         })
     }

@@ -142,7 +142,7 @@ impl World {
             "AuthService" | "DeviceService" => self.identity_request(method, caller, object),
             "UserService" => self.user_request(method, caller, object),
             "GrantService" => grant_request(method, Self::handle(caller, object)),
-            "RoomService" => self.room_request(method, caller, object).await,
+            "RoomService" | "ErasureService" => self.room_request(method, caller, object).await,
             "MessageService" => self.message_request(method, caller, object),
             "ConsumerService" | "WorkService" => self.consumer_request(method, caller, object).await,
             "ClusterService" | "BackupService" => cluster_request(method),
@@ -234,6 +234,10 @@ impl World {
                 let before = Some(purge_room_request::Before::Sequence(0));
                 PurgeRoomRequest { room, before }.encode_to_vec()
             }
+            // The room's creation, which is no message.
+            "EraseMessage" => EraseMessageRequest { room, sequence: 0 }.encode_to_vec(),
+            "BeginWipe" => BeginWipeRequest { room }.encode_to_vec(),
+            "GetWipe" => GetWipeRequest { wipe: Some(Wipe { shard: 1, number: 0 }) }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }
     }

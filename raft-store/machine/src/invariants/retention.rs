@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::id::RoomId;
-use unibus_proto::row::{GroupRow, RoomRow, SegmentRow, SpanRow};
+use unibus_proto::row::{ErasingRow, GroupRow, RoomRow, SegmentRow, SpanRow, Wipes};
 
 use crate::apply::Machine;
 use crate::invariants::{Result, count, each_row, ensure};
@@ -33,7 +33,18 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     let (found, noted) = (count(rows, &[ordinal::SPAN]), count(rows, &[ordinal::RETENTION_DUE]));
     ensure(found == spans as u64, || format!("{found} spans, {spans} of them belong to a room"))?;
     ensure(noted == due, || format!("{noted} deadlines of retention, {due} rooms are due"))?;
+    erased_messages_wait_for_a_wipe(rows, &group)?;
     segments_count_what_is_live(rows, &group, live)
+}
+
+fn erased_messages_wait_for_a_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Result {
+    let Wipes { asked, done, erasing, .. } = group.wipes.unwrap_or_default();
+    ensure(done <= asked, || format!("wipe {done} is done, but only {asked} have begun"))?;
+    each_row::<_, ErasingRow>(rows, &[ordinal::ERASING], |_, ErasingRow { wipe }| {
+        ensure(done < wipe && wipe <= asked, || format!("waits for wipe {wipe}; {done} of {asked} are done"))
+    })?;
+    let found = count(rows, &[ordinal::ERASING]);
+    ensure(found == u64::from(erasing), || format!("{found} erased messages, but the group counts {erasing}"))
 }
 
 /// All spans of a room, ascending.
@@ -104,11 +115,16 @@ fn segments_count_what_is_live<R: Rows>(rows: &R, group: &GroupRow, mut live: BT
     ensure(in_open == group.segment_live, || {
         format!("{in_open} entries live in the open segment, counted {}", group.segment_live)
     })?;
+    let mut next = 0;
     each_row::<_, SegmentRow>(rows, &[ordinal::SEGMENT], |key, row| {
         let Key::Segment(segment) = key else { return Ok(()) };
         ensure(segment < group.segment, || format!("complete, but {} is the open one", group.segment))?;
         ensure(row.hash.is_empty() || row.hash.len() == 32, || format!("a hash of {} bytes", row.hash.len()))?;
-        let found = live.remove(&segment).unwrap_or(0);
+        let first = if row.rewrite > 0 { row.first } else { segment };
+        ensure((next..=segment).contains(&first), || format!("begins with segment {first}, expected {next} or later"))?;
+        ensure(row.rewrite <= group.rewrites, || format!("of rewrite {}, which is to come", row.rewrite))?;
+        next = segment + 1;
+        let found: u64 = live.extract_if(first..=segment, |_, _| true).map(|(_, count)| count).sum();
         ensure(found == row.live, || format!("{found} entries live, counted {}", row.live))?;
         ensure(row.live > 0 || !is_sealed(&row), || "sealed and nobody reads it, but not dropped".into())
     })?;

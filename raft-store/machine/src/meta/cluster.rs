@@ -9,6 +9,7 @@ use unibus_proto::log::{ClusterInit, FeatureLevel, PlannedNode};
 use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
+use crate::deletion::wipe;
 use crate::fields::{at_most, invalid, public_key, reject, require};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::node;
@@ -30,6 +31,8 @@ pub const KEYRINGS_LEVEL: u32 = 8;
 pub const IDS_LEVEL: u32 = 9;
 /// The feature level of consumers over filters, shared consumers, and dead letters in rows of their own.
 pub const WORK_QUEUES_LEVEL: u32 = 9;
+/// The level from which segments are rewritten, deleted bytes are wiped, and messages can be erased.
+pub const WIPES_LEVEL: u32 = 9;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.
@@ -57,7 +60,12 @@ pub(crate) fn raise_level<R: Rows>(step: &mut Step<'_, R>, raise: FeatureLevel) 
         require(raise.level >= KEYRINGS_LEVEL, || {
             invalid(format!("FeatureLevel in group {}: it belongs to meta", step.id))
         })?;
+        let knew_wipes = step.knows_wipes();
         step.group.feature_level = step.group.feature_level.max(raise.level);
+        if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {
+            // Earlier deletions were not recorded.
+            wipe::note_deletion(step, step.now());
+        }
         return Ok(done());
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;

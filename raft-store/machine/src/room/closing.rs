@@ -109,23 +109,26 @@ pub(crate) fn forget_in_directory<R: Rows>(
 /// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
 pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
-    let mut row: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    let access = access::in_room(step.rows, id, &row, &purge.user);
-    require(access.any(), || room_not_found(id))?;
-    require(!is_closed(&row), || room_closed(&row))?;
-    require(access.manage, || {
-        reject(
-            ErrorCode::Forbidden,
-            format!(
-                "{} is not an admin of room {id} and cannot change the room; ask one of its admins to do this",
-                purge.user
-            ),
-        )
-    })?;
+    let mut row = managed(step.rows, id, &purge.user)?;
     let before = purge.before_sequence.min(row.next_sequence);
     if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
         row.purged_below = before;
         room::put(step, id, row);
     }
     Ok(done())
+}
+
+/// The row of a room that is not removed, and that the user may manage.
+pub(crate) fn managed<R: Rows>(rows: &R, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
+    let row: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    let access = access::in_room(rows, id, &row, user);
+    require(access.any(), || room_not_found(id))?;
+    require(!is_closed(&row), || room_closed(&row))?;
+    require(access.manage, || {
+        reject(
+            ErrorCode::Forbidden,
+            format!("{user} is not an admin of room {id} and cannot change the room; ask one of its admins to do this"),
+        )
+    })?;
+    Ok(row)
 }

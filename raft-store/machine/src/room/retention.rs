@@ -22,6 +22,7 @@ use unibus_proto::row::{RoomRow, SegmentRow, SpanRow};
 use unibus_proto::v1::RoomRetention;
 
 use crate::consumer;
+use crate::deletion::{rewrite, wipe};
 use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
 use crate::room::closing;
@@ -71,15 +72,18 @@ impl Work {
 
     /// Subtracts the dropped entries from their segments, and drops segments that have none left.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>) {
+        if !self.released.is_empty() {
+            wipe::note_deletion(step, step.now());
+        }
         for (segment, count) in self.released {
             if segment == step.group.segment {
                 step.group.segment_live = step.group.segment_live.saturating_sub(count);
                 continue;
             }
             // Without a row, the segment was complete before entries were counted.
-            let Some(mut row) = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment)) else { continue };
+            let Some((last, mut row)) = rewrite::file_with(step.rows, segment) else { continue };
             row.live = row.live.saturating_sub(count);
-            put_segment(step, segment, &row);
+            put_segment(step, last, &row);
         }
     }
 }
@@ -137,6 +141,9 @@ pub(crate) fn count<R: Rows>(
     let Some(first) = deliveries.first() else { return };
     room.ttl_ms = ttl_ms.unwrap_or(room.ttl_ms);
     let expires_ms = expires_ms(first.at_ms, room.ttl_ms);
+    if ttl_ms.is_some() {
+        wipe::note_expiry(step, expires_ms);
+    }
     if ttl_ms.is_some() && expires_ms > 0 && first.sequence.0 == room.roster_height + 1 {
         // All entries before the first message are roster events.
         expire_all(step.rows, id, room, expires_ms);
@@ -176,7 +183,7 @@ fn expire_all<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms:
 }
 
 /// The shorter of two times, where 0 is no limit.
-fn shorter(one_ms: u64, other_ms: u64) -> u64 {
+pub(crate) fn shorter(one_ms: u64, other_ms: u64) -> u64 {
     if one_ms == 0 || other_ms == 0 { one_ms.max(other_ms) } else { one_ms.min(other_ms) }
 }
 

@@ -115,10 +115,11 @@ impl Appender {
 }
 
 /// Completes the open segment; later entries go into a new one.
-fn cut<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn cut<R: Rows>(step: &mut Step<'_, R>) {
     let segment = step.group.segment;
     step.events.push(Event::SegmentCut { segment });
-    let row = SegmentRow { live: step.group.segment_live, ..SegmentRow::default() };
+    let expires_ms = std::mem::take(&mut step.group.segment_expires_ms);
+    let row = SegmentRow { live: step.group.segment_live, expires_ms, ..SegmentRow::default() };
     rows::put(step.rows, &Key::Segment(segment), &row);
     step.group.segment += 1;
     step.group.segment_bytes = 0;
@@ -145,8 +146,9 @@ pub(crate) fn seal<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Re
     require(segment < step.group.segment, || {
         invalid(format!("segment {segment} is not complete; the open one is {}", step.group.segment))
     })?;
-    // Without a row, it was sealed and dropped.
-    let Some(row) = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment)) else { return Ok(done()) };
+    // Otherwise it was sealed, and then dropped or rewritten.
+    let row = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment));
+    let Some(row) = row.filter(|row| row.rewrite == 0) else { return Ok(done()) };
     if retention::is_sealed(&row) {
         require(row.length == length && row.hash == sealed.hash, || {
             let message = format!(

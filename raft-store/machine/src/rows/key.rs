@@ -53,6 +53,7 @@
 //! | 51 | Sweep: handle, 0, name, 0, filter | `SweepRow`: a change that has not reached all rooms | shard |
 //! | 52 | WorkDue: handle, 0, name, 0, time, room id | empty: the room has work for the consumer from then on | shard |
 //! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
+//! | 54 | Erasing: room id, sequence | `ErasingRow`: an erased message that waits for its wipe | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -162,6 +163,8 @@ pub enum Key<'a> {
     WorkDue(&'a str, &'a str, u64, RoomId),
     /// A consumer that was removed from a room although a filter selects the room.
     LeftOut(RoomId, &'a str, &'a str),
+    /// An erased message whose content may still be in its segment.
+    Erasing(RoomId, u64),
 }
 
 /// The first byte of each kind of key.
@@ -217,6 +220,7 @@ pub mod ordinal {
     pub const SWEEP: u8 = 51;
     pub const WORK_DUE: u8 = 52;
     pub const LEFT_OUT: u8 = 53;
+    pub const ERASING: u8 = 54;
 }
 
 impl<'a> Key<'a> {
@@ -273,6 +277,7 @@ impl<'a> Key<'a> {
             Self::Sweep(..) => ordinal::SWEEP,
             Self::WorkDue(..) => ordinal::WORK_DUE,
             Self::LeftOut(..) => ordinal::LEFT_OUT,
+            Self::Erasing(..) => ordinal::ERASING,
         }
     }
 
@@ -301,9 +306,11 @@ impl<'a> Key<'a> {
             Self::Member(room, name) | Self::ProducerCount(room, name) | Self::Writer(room, name) => {
                 [head, &room.0, name.as_bytes()].concat()
             }
-            Self::Roster(room, at) | Self::Span(room, at) | Self::EpochBump(room, at) | Self::IdPage(room, at) => {
-                [head, &room.0, &number(at)].concat()
-            }
+            Self::Roster(room, at)
+            | Self::Erasing(room, at)
+            | Self::Span(room, at)
+            | Self::EpochBump(room, at)
+            | Self::IdPage(room, at) => [head, &room.0, &number(at)].concat(),
             Self::Producer(room, producer) => [head, &room.0, &producer.0].concat(),
             Self::ProducerExpiry(at, room, producer) => [head, &number(at), &room.0, &producer.0].concat(),
             Self::Device(name, device) | Self::KeyPool(name, device) | Self::Mailbox(name, device) => {
@@ -400,6 +407,7 @@ impl<'a> Key<'a> {
             ordinal::SWEEP => Self::Sweep(rest.name()?, rest.name()?, rest.name()?),
             ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
             ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
+            ordinal::ERASING => Self::Erasing(RoomId(rest.array()?), rest.number()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)

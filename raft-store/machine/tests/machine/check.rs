@@ -129,7 +129,7 @@ fn of_devices_and_segments() {
         }),
     );
     let room = room_id("a.b");
-    let sealed = SegmentRow { length: 1, hash: vec![0; 32].into(), live: 1 };
+    let sealed = SegmentRow { length: 1, hash: vec![0; 32].into(), live: 1, ..SegmentRow::default() };
     noticed("is the open one", Box::new(add_row(Key::Segment(0), sealed)));
     noticed("live in the open segment", Box::new(edit(Key::Group, |row: &mut GroupRow| row.segment_live = 0)));
     noticed("its spans have", Box::new(edit(Key::Room(room), |row: &mut RoomRow| row.size_bytes += 1)));

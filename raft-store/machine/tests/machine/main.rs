@@ -8,6 +8,7 @@ mod batch;
 mod check;
 mod consumers;
 mod dead_letters;
+mod deletion;
 mod doubt;
 mod filters;
 mod ids;

@@ -56,6 +56,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Sweep("alice", "billing", "jobs.>"), 51),
         (Key::WorkDue("alice", "billing", 5, ROOM), 52),
         (Key::LeftOut(ROOM, "alice", "billing"), 53),
+        (Key::Erasing(ROOM, 9), 54),
     ]
 }
 

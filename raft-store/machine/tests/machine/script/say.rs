@@ -112,6 +112,7 @@ impl Say {
             Event::SegmentSealed { segment, length, hash } => {
                 format!("-> segment {segment} is sealed with {length} bytes, hash {:02x}..", hash[0])
             }
+            Event::SegmentsRewritten(rewrite) => format!("-> segments from {} on are rewritten", rewrite.first),
             Event::SegmentDropped { segment } => format!("-> segment {segment} is dropped"),
             Event::MemberChanged { room, user, role } => match role {
                 Some(role) => format!("-> {user} is {role:?} of {room}"),

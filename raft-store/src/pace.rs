@@ -1,4 +1,4 @@
-//! Rate limit for snapshots: all bulk traffic of a node shares one budget.
+//! A rate limit for bulk work, such as sending snapshots: all groups of a node share one budget.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::env::{Env, InstantOf, now, sleep};
 /// A budget of bytes per second.
 pub struct Pace<E: Env> {
     bytes_per_second: u64,
-    /// Time at which everything sent so far is paid for.
+    /// Time at which everything so far is paid for.
     paid: Mutex<Option<InstantOf<E>>>,
 }
 
@@ -19,7 +19,7 @@ impl<E: Env> Pace<E> {
         Self { bytes_per_second: bytes_per_second.max(1), paid: Mutex::new(None) }
     }
 
-    /// Waits until `bytes` may be sent. Unused budget does not accumulate.
+    /// Waits until `bytes` may be sent or copied. Unused budget does not accumulate.
     pub async fn wait(&self, bytes: u64) {
         let cost = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / self.bytes_per_second);
         let wait = {

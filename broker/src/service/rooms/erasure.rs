@@ -1,0 +1,130 @@
+//! Erasing single messages, and following the wipes that remove deleted bytes from the nodes' files.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use unibus_machine::WIPES_LEVEL;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{GroupId, Handle, NodeId};
+use unibus_proto::log::{MessageErase, proposal::Command};
+use unibus_proto::peer::{WipeQuery, Wiped, node_request::Request, node_response::Response};
+use unibus_proto::v1::{
+    BeginWipeRequest, BeginWipeResponse, EraseMessageRequest, EraseMessageResponse, GetWipeRequest, GetWipeResponse,
+    Wipe, delivery::Entry,
+};
+use unibus_raft_store::env::Env;
+
+use super::access::{Access, Wanted};
+use super::messages::decode;
+use crate::service::{Caller, Failure, Outcome, Service};
+use crate::shard::propose::node_error;
+
+/// Time within which a node must say how far it has wiped, or it counts as unreachable.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+impl<E: Env> Service<E> {
+    /// Erases one message for every reader, and begins the wipe that removes its bytes.
+    pub async fn erase_message(&self, caller: &Caller, request: EraseMessageRequest) -> Outcome<EraseMessageResponse> {
+        let (user, _) = caller.user()?;
+        let sequence = request.sequence;
+        let access = self.visible_now(caller, &Wanted::of(request.room.as_ref())?).await?;
+        check_manages(user, &access)?;
+        self.check_erasable(&access, sequence).await?;
+        self.enable_level("erasing messages", WIPES_LEVEL).await?;
+
+        let erase = MessageErase { room_id: access.room.to_bytes(), user: user.to_string(), sequence };
+        self.shards().propose_and_see(access.shard, Command::MessageErase(erase)).await?;
+        tracing::info!(%user, room = access.row.subject, sequence, "a message was erased");
+        let number = self.shards().group(access.shard)?.view(|machine| machine.wipes().asked);
+        Ok(EraseMessageResponse { wipe: Some(Wipe { shard: access.shard.0, number }) })
+    }
+
+    /// Refuses a sequence at which there is something else than a message. One that is deleted already passes.
+    async fn check_erasable(&self, access: &Access, sequence: u64) -> Outcome<()> {
+        let subject = &access.row.subject;
+        if sequence >= access.row.next_sequence {
+            let head = access.row.next_sequence - 1;
+            return Err(Failure::invalid(format!(
+                "room {subject} has no sequence {sequence}; its newest entry has sequence {head}"
+            )));
+        }
+        let stored = match self.read_timeline(access.shard, access.room, sequence, 1, 1).await {
+            Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(()),
+            stored => stored?,
+        };
+        let found = match decode(&stored)?.pop().and_then(|delivery| delivery.entry) {
+            Some(Entry::Roster(_)) => "a change of the room's members or settings, which cannot be erased",
+            Some(Entry::Part(part)) if !part.body.is_empty() => {
+                "a part of a file; erase the message that names the file, which holds the key to its parts"
+            }
+            _ => return Ok(()),
+        };
+        Err(Failure::invalid(format!("sequence {sequence} of room {subject} is not a message, but {found}")))
+    }
+
+    /// Begins a wipe of everything that was deleted in a room, which may be a removed one.
+    pub async fn begin_wipe(&self, caller: &Caller, request: BeginWipeRequest) -> Outcome<BeginWipeResponse> {
+        let (user, _) = caller.user()?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        let access = match self.visible_now(caller, &wanted).await {
+            Err(failure) if failure.code == ErrorCode::RoomClosed => self.removed(user, &wanted).ok_or(failure)?,
+            found => found?,
+        };
+        check_manages(user, &access)?;
+        self.enable_level("wiping deleted messages", WIPES_LEVEL).await?;
+        if access.row.floor < access.row.purged_below {
+            return Ok(BeginWipeResponse { wipe: None });
+        }
+        let number = self.shards().begin_wipe(access.shard).await?;
+        Ok(BeginWipeResponse { wipe: Some(Wipe { shard: access.shard.0, number }) })
+    }
+
+    /// Names the nodes that have not completed a wipe.
+    pub async fn get_wipe(&self, caller: &Caller, request: GetWipeRequest) -> Outcome<GetWipeResponse> {
+        caller.user()?;
+        let Wipe { shard, number } = request.wipe.ok_or_else(|| Failure::invalid("wipe: not set"))?;
+        self.shards().group(GroupId(shard))?;
+        self.needs_level("wiping deleted messages", WIPES_LEVEL).await?;
+        // A node that has just joined may have the bytes too.
+        self.shards().barrier(GroupId::META).await?;
+
+        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
+        let wiped = join_all(nodes.iter().map(|node| self.ask_wiped(*node, WipeQuery { group: shard }))).await;
+        let mut response = GetWipeResponse::default();
+        for (node, wiped) in nodes.into_iter().zip(wiped) {
+            match wiped {
+                _ if wiped.unwrap_or(0) >= number => {}
+                Some(_) => response.busy.push(self.name_of(node)),
+                None => response.unreachable.push(self.name_of(node)),
+            }
+        }
+        Ok(response)
+    }
+
+    /// The newest wipe that is complete on a node; `None` if the node does not answer.
+    async fn ask_wiped(&self, node: NodeId, query: WipeQuery) -> Option<u64> {
+        let answer = match node == self.node() {
+            true => self.serve_wipe_query(query),
+            false => self.shards().peers().link(node)?.request::<E>(Request::WipeQuery(query), PATIENCE).await.ok()?,
+        };
+        match answer {
+            Response::Wiped(Wiped { number }) => Some(number),
+            _ => None,
+        }
+    }
+
+    pub(in crate::service) fn serve_wipe_query(&self, WipeQuery { group }: WipeQuery) -> Response {
+        match self.shards().group(GroupId(group)) {
+            Ok(replica) => Response::Wiped(Wiped { number: replica.wiped() }),
+            Err(failure) => node_error(&failure),
+        }
+    }
+}
+
+fn check_manages(user: &Handle, access: &Access) -> Outcome<()> {
+    if access.may.manage {
+        return Ok(());
+    }
+    let subject = &access.row.subject;
+    Err(Failure::forbidden(format!("{user} is not an admin of room {subject}; ask one of its admins")))
+}

@@ -1,0 +1,79 @@
+//! Erasing one message. The entry keeps its sequence and loses its content. A row hides the content from readers until
+//! the wipe that the erase begins has rewritten the message's segment.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::ERASING_MAX;
+use unibus_proto::log::MessageErase;
+use unibus_proto::row::ErasingRow;
+use unibus_proto::v1::Reject;
+
+use super::{check_level, wipe};
+use crate::apply::Machine;
+use crate::fields::{invalid, reject, require};
+use crate::key::{Key, ordinal, range_of_kind, range_of_room};
+use crate::mutants;
+use crate::room::closing;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Result<CommandReply, Reject> {
+    check_level(step)?;
+    let id = RoomId::from_bytes(&erase.room_id).map_err(invalid)?;
+    let sequence = erase.sequence;
+    let room = closing::managed(step.rows, id, &erase.user)?;
+    require(sequence < room.next_sequence, || {
+        invalid(format!("sequence {sequence} does not exist; the room's newest is {}", room.next_sequence - 1))
+    })?;
+    let key = Key::Erasing(id, sequence);
+    if rows::exists(step.rows, &key) || mutants::is(mutants::ERASE_IGNORED) {
+        return Ok(done());
+    }
+    if sequence < room.floor {
+        // Retention was faster, but the bytes may still be there.
+        return wipe::begin(step);
+    }
+    let erasing = step.group.wipes.map_or(0, |wipes| wipes.erasing);
+    require(erasing < ERASING_MAX, || {
+        let message = format!(
+            "the message was not erased: {ERASING_MAX} erased messages of this shard are still being removed from the \
+             disks, which is the limit; try again in a few seconds"
+        );
+        reject(ErrorCode::Overloaded, message)
+    })?;
+
+    let wipe = wipe::begin_next(step);
+    rows::put(step.rows, &key, &ErasingRow { wipe });
+    step.group.wipes.get_or_insert_default().erasing += 1;
+    Ok(done())
+}
+
+/// Deletes the rows of the messages that the wipes up to `wipe` have removed, and returns their number.
+pub(super) fn forget<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
+    let (from, to) = range_of_kind(ordinal::ERASING);
+    let mut forgotten = 0;
+    for (key, row) in rows.scan(&from, &to, usize::MAX) {
+        if rows::decode::<ErasingRow>(&key, row).wipe <= wipe {
+            rows.delete(&key);
+            forgotten += 1;
+        }
+    }
+    forgotten
+}
+
+impl<R: Rows> Machine<R> {
+    /// The erased messages whose content may still be in the segments: those of one room, or of all (shard).
+    pub fn erasing(&self, room: Option<RoomId>) -> Vec<(RoomId, u64)> {
+        // Every read of a timeline asks, and nearly always there is none.
+        if self.wipes().erasing == 0 {
+            return Vec::new();
+        }
+        let (from, to) =
+            room.map_or_else(|| range_of_kind(ordinal::ERASING), |room| range_of_room(ordinal::ERASING, room));
+        let place = |key: &[u8]| match Key::parse(key)? {
+            Key::Erasing(room, sequence) => Some((room, sequence)),
+            _ => None,
+        };
+        self.rows.scan(&from, &to, usize::MAX).iter().filter_map(|(key, _)| place(key)).collect()
+    }
+}

@@ -1,0 +1,156 @@
+//! Rewrites of sealed segment files. The leader names adjacent files, what the new file omits, and its hash. The rules
+//! here check that nothing is omitted that a reader could still get.
+//!
+//! Spans keep the number of the segment that they were appended to. The row of a rewritten file has the key of its last
+//! segment, and names its first one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use unibus_proto::id::RoomId;
+use unibus_proto::log::{RoomSequence, SegmentRewrite};
+use unibus_proto::row::{RoomRow, SegmentRow};
+use unibus_proto::stored::segment::{last_segment, rewritten_id};
+use unibus_proto::v1::Reject;
+
+use super::{check_level, wipe};
+use crate::apply::Machine;
+use crate::event::Event;
+use crate::fields::{at_most, hash, invalid, require};
+use crate::key::{Key, ordinal, range_of_kind};
+use crate::room::retention::is_sealed;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+/// Maximum number of rooms whose entries one rewrite omits. It limits the rows that one log entry reads.
+pub const FLOORS_MAX: usize = 10_000;
+
+/// A file that replaces others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rewrite {
+    /// The id of the new file.
+    pub id: u64,
+    /// It replaces the files with the segments from this one up to its own last segment.
+    pub first: u64,
+    /// Its size in bytes.
+    pub length: u64,
+    /// Its hash.
+    pub hash: [u8; 32],
+    /// The parts of the old files that it lacks.
+    pub omissions: Omissions,
+}
+
+/// The parts of old files that a rewritten file lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Omissions {
+    /// The entries of these rooms below these sequences.
+    pub floors: BTreeMap<RoomId, u64>,
+    /// The content of these messages.
+    pub erased: BTreeSet<(RoomId, u64)>,
+    /// The content of the messages whose time to live was over at this log time.
+    pub expired_ms: u64,
+}
+
+impl Omissions {
+    /// Adds those of an earlier rewrite, for a replica that writes both in one step.
+    pub fn extend(&mut self, earlier: &Self) {
+        for (room, floor) in &earlier.floors {
+            let own = self.floors.entry(*room).or_default();
+            *own = (*own).max(*floor);
+        }
+        self.erased.extend(&earlier.erased);
+        self.expired_ms = self.expired_ms.max(earlier.expired_ms);
+    }
+}
+
+pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) -> Result<CommandReply, Reject> {
+    check_level(step)?;
+    let SegmentRewrite { number, length, expires_ms, .. } = rewrite;
+    require(Some(number) == step.group.rewrites.checked_add(1), || {
+        invalid(format!("rewrite {number} is not the next one; the newest is {}", step.group.rewrites))
+    })?;
+    let sources = sources(step.rows, &rewrite.files)?;
+    let omissions = omissions(step, &rewrite)?;
+    let hash = hash(&rewrite.hash, "segment hash")?;
+    let (Some((oldest, oldest_row)), Some(&(last, _))) = (sources.first(), sources.last()) else {
+        return Err(invalid("a rewrite without files"));
+    };
+
+    let first = if oldest_row.rewrite > 0 { oldest_row.first } else { *oldest };
+    let live = sources.iter().map(|(_, row)| row.live).sum();
+    sources.iter().for_each(|(segment, _)| rows::delete(step.rows, &Key::Segment(*segment)));
+    // A copy, or the row would keep the whole log entry in memory.
+    let row = SegmentRow { length, hash: Bytes::copy_from_slice(&hash), live, rewrite: number, first, expires_ms };
+    rows::put(step.rows, &Key::Segment(last), &row);
+    step.group.rewrites = number;
+    if expires_ms > 0 {
+        wipe::note_deletion(step, expires_ms);
+    }
+    let id = rewritten_id(last, number);
+    step.events.push(Event::SegmentsRewritten(Box::new(Rewrite { id, first, length, hash, omissions })));
+    Ok(done())
+}
+
+/// The rows of the files with these ids, which must be sealed and adjacent.
+fn sources<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
+    let found = files(rows, ids.first().copied().map_or(0, last_segment), ids.len());
+    let sealed = found.iter().filter(|(_, row)| is_sealed(row));
+    let is_current = sealed.map(|(last, row)| rewritten_id(*last, row.rewrite)).eq(ids.iter().copied());
+    require(is_current, || invalid("the files of the rewrite have changed since it was planned"))?;
+    Ok(found)
+}
+
+/// The omissions of a rewrite, all of which must be deleted already.
+fn omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
+    at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
+    let place = |at: &RoomSequence| Ok((RoomId::from_bytes(&at.room_id).map_err(invalid)?, at.sequence));
+    let floors: BTreeMap<_, _> = rewrite.floors.iter().map(place).collect::<Result<_, Reject>>()?;
+    let erased: BTreeSet<_> = rewrite.erased.iter().map(place).collect::<Result<_, Reject>>()?;
+    let kept = |what: String| invalid(format!("the rewrite would drop {what}, which is not deleted"));
+    for (&room, &below) in &floors {
+        let floor = floor(step.rows, room);
+        require(below <= floor, || kept(format!("sequence {floor} of room {room}")))?;
+    }
+    for &(room, sequence) in &erased {
+        let is_erased = rows::exists(step.rows, &Key::Erasing(room, sequence));
+        require(is_erased, || kept(format!("sequence {sequence} of room {room}")))?;
+    }
+    let expired_ms = rewrite.expired_ms;
+    require(expired_ms <= step.group.wipes.map_or(0, |wipes| wipes.expired_ms), || {
+        kept(format!("a message that expires at {expired_ms}"))
+    })?;
+    Ok(Omissions { floors, erased, expired_ms })
+}
+
+/// The first sequence that a room keeps. A removed room whose row is gone keeps none.
+fn floor<R: Rows>(rows: &R, room: RoomId) -> u64 {
+    rows::get::<RoomRow>(rows, &Key::Room(room)).map_or(u64::MAX, |row| row.floor)
+}
+
+/// The rows of the complete files whose last segment is `from` or later, each with that segment.
+pub(super) fn files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
+    let (_, to) = range_of_kind(ordinal::SEGMENT);
+    let file = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
+        Key::Segment(last) => Some((last, rows::decode(&key, row))),
+        _ => None,
+    };
+    rows.scan(&Key::Segment(from).encode(), &to, limit).into_iter().filter_map(file).collect()
+}
+
+/// The row of the complete file that holds a segment, with the file's last segment.
+pub(crate) fn file_with<R: Rows>(rows: &R, segment: u64) -> Option<(u64, SegmentRow)> {
+    let own = rows::get(rows, &Key::Segment(segment)).map(|row| (segment, row));
+    own.or_else(|| files(rows, segment, 1).pop().filter(|(_, row)| row.rewrite > 0 && row.first <= segment))
+}
+
+impl<R: Rows> Machine<R> {
+    /// The rows of the complete files whose last segment is `from` or later, each with that segment (shard).
+    pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
+        files(&self.rows, from, limit)
+    }
+
+    /// The sequence below which a rewrite may omit the entries of a room (shard).
+    pub fn kept_from(&self, room: RoomId) -> u64 {
+        floor(&self.rows, room)
+    }
+}

@@ -1,0 +1,103 @@
+//! Wipes. A wipe removes the bytes of everything that was deleted in a shard before it began.
+//!
+//! It begins by cutting the open segment. The leader then rewrites every earlier file that has deleted entries, and
+//! records that it is done. The rest happens on each node by itself: it removes the replaced files, and the files of
+//! its log.
+
+use std::time::Duration;
+
+use unibus_proto::limits::WIPE_DELAY_MAX;
+use unibus_proto::log::WipeDone;
+use unibus_proto::row::Wipes;
+use unibus_proto::v1::Reject;
+
+use super::{check_level, erase, rewrite};
+use crate::apply::Machine;
+use crate::fields::{invalid, require};
+use crate::room::retention::shorter;
+use crate::room::timeline;
+use crate::rows::Rows;
+use crate::step::{CommandReply, Step, done};
+
+/// Shortest time between a deletion and a wipe that nobody asked for, so that one wipe covers many deletions.
+const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
+/// Such wipes begin at multiples of this time in all shards, so that a node replaces its log once for all of them.
+const INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(DELAY_MIN).as_millis() as u64;
+
+/// Records that something is deleted at a log time, which may be in the future.
+pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
+    if step.knows_wipes() {
+        let at_ms = at_ms.max(step.now()).max(1);
+        let wipes = step.group.wipes.get_or_insert_default();
+        wipes.deleted_ms = shorter(wipes.deleted_ms, at_ms);
+    }
+}
+
+/// Records the time at which the time to live of new messages in the open segment is over; 0 = never.
+pub(crate) fn note_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
+    if expires_ms > 0 && step.knows_wipes() {
+        step.group.segment_expires_ms = shorter(step.group.segment_expires_ms, expires_ms);
+        note_deletion(step, expires_ms);
+    }
+}
+
+/// Begins a wipe, unless the newest one covers all deletions.
+pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
+    check_level(step)?;
+    if step.group.wipes.is_some_and(|wipes| has_deleted(&wipes, step.now())) {
+        begin_next(step);
+    }
+    Ok(done())
+}
+
+fn has_deleted(wipes: &Wipes, now_ms: u64) -> bool {
+    (1..=now_ms).contains(&wipes.deleted_ms)
+}
+
+/// Begins a wipe, and returns its number.
+pub(super) fn begin_next<R: Rows>(step: &mut Step<'_, R>) -> u64 {
+    if step.group.segment_bytes > 0 {
+        timeline::cut(step);
+    }
+    let before = step.group.wipes.unwrap_or_default();
+    let asked = before.asked + 1;
+    let expired_ms = before.expired_ms.max(step.aged_ms());
+    step.group.wipes = Some(Wipes { asked, below_segment: step.group.segment, expired_ms, deleted_ms: 0, ..before });
+
+    // A file in which something has expired reports its next expiry when it is rewritten.
+    let files = rewrite::files(step.rows, 0, usize::MAX);
+    if let Some(next_ms) = files.iter().map(|(_, row)| row.expires_ms).filter(|at_ms| *at_ms > expired_ms).min() {
+        note_deletion(step, next_ms);
+    }
+    asked
+}
+
+/// Records that no segment has bytes any more that a wipe was to remove.
+pub(crate) fn finish<R: Rows>(step: &mut Step<'_, R>, WipeDone { number }: WipeDone) -> Result<CommandReply, Reject> {
+    check_level(step)?;
+    let wipes = step.group.wipes.unwrap_or_default();
+    require(number <= wipes.asked, || invalid(format!("wipe {number} has not begun; the newest is {}", wipes.asked)))?;
+    if number > wipes.done {
+        let erasing = wipes.erasing - erase::forget(step.rows, number);
+        step.group.wipes = Some(Wipes { done: number, erasing, ..wipes });
+    }
+    Ok(done())
+}
+
+impl<R: Rows> Machine<R> {
+    /// The state of the wipes (shard).
+    pub fn wipes(&self) -> Wipes {
+        self.group_row().wipes.unwrap_or_default()
+    }
+
+    /// True if something was deleted by this log time that no wipe covers yet (shard).
+    pub fn needs_wipe(&self, now_ms: u64) -> bool {
+        has_deleted(&self.wipes(), now_ms)
+    }
+
+    /// The log time at which the next wipe begins without anybody asking for it (shard).
+    pub fn wipe_due_ms(&self) -> Option<u64> {
+        let deleted_ms = Some(self.wipes().deleted_ms).filter(|at_ms| *at_ms > 0)?;
+        deleted_ms.checked_add(DELAY_MIN.as_millis() as u64)?.checked_next_multiple_of(INTERVAL_MS)
+    }
+}

@@ -1,0 +1,106 @@
+//! Measures how much of each sealed file is deleted. The rows count a file's live entries, so only a file whose count
+//! has changed is measured again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::row::SegmentRow;
+use unibus_proto::stored::footer::RoomRuns;
+use unibus_proto::stored::segment::rewritten_id;
+
+use super::choice::File;
+use crate::env::{Env, Instant, InstantOf, go_last, now};
+use crate::group::Group;
+use crate::segment::TimelineError;
+
+/// Rows that are read at a time, while `apply` waits.
+const PAGE_ROWS: usize = 256;
+
+/// The measurements of a shard's files, by id.
+pub(super) struct Survey<E: Env>(BTreeMap<u64, Measured<E>>);
+
+struct Measured<E: Env> {
+    file: File,
+    records: u64,
+    /// The number of live entries that `file` was measured for.
+    live: u64,
+    changed_at: InstantOf<E>,
+    sparse_at: Option<InstantOf<E>>,
+}
+
+impl<E: Env> Survey<E> {
+    pub fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// The files that the log has sealed, ascending.
+    pub async fn files(&mut self, group: &Group<E>) -> Result<Vec<File>, TimelineError> {
+        let mut files = Vec::new();
+        let mut from = 0;
+        loop {
+            let page = group.view(|machine| machine.segment_files(from, PAGE_ROWS));
+            let sealed = page.iter().take_while(|(_, row)| !row.hash.is_empty()).count();
+            for (last, row) in &page[..sealed] {
+                files.push(self.measure(group, rewritten_id(*last, row.rewrite), row).await?);
+                from = last + 1;
+            }
+            if sealed < PAGE_ROWS {
+                break;
+            }
+            go_last().await;
+        }
+        self.0.retain(|id, _| group.sealed_segment(*id).is_some());
+        Ok(files)
+    }
+
+    async fn measure(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<File, TimelineError> {
+        let segments = &group.0.replica.segments;
+        let mut known = match self.0.remove(&id) {
+            Some(known) => known,
+            None => {
+                let (records, bytes) = segments.size_of(id).await?;
+                let file = File { id, bytes, live_bytes: bytes, expires_ms: row.expires_ms, ..File::default() };
+                Measured { file, records, live: records, changed_at: now::<E>(), sparse_at: None }
+            }
+        };
+        if row.live != known.live && row.live < known.records {
+            let rooms = segments.rooms_of(id).await?;
+            let floors = floors(group, &rooms).await;
+            let live_bytes = |(room, runs): &(RoomId, RoomRuns)| bytes_from(runs, floors.get(room).copied());
+            known.file.live_bytes = rooms.iter().map(live_bytes).sum();
+            known.file.cut_rooms = floors.len();
+            known.live = row.live;
+            known.changed_at = now::<E>();
+            known.sparse_at = known.sparse_at.or(known.file.is_sparse().then(now::<E>));
+        }
+        let sparse_for = known.sparse_at.map_or(Duration::ZERO, |at| at.elapsed());
+        let file = File { unchanged_for: known.changed_at.elapsed(), sparse_for, ..known.file };
+        self.0.insert(id, known);
+        Ok(file)
+    }
+}
+
+/// The floors of those rooms of a file that have deleted records in it.
+pub(super) async fn floors<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)]) -> BTreeMap<RoomId, u64> {
+    let mut floors = BTreeMap::new();
+    for page in rooms.chunks(PAGE_ROWS) {
+        group.view(|machine| {
+            let all = page.iter().map(|(room, runs)| (*room, runs.first.0, machine.kept_from(*room)));
+            floors.extend(all.filter(|(_, first, floor)| floor > first).map(|(room, _, floor)| (room, floor)));
+        });
+        go_last().await;
+    }
+    floors
+}
+
+/// Bytes of a room's records from a floor on. The records of the run that the floor cuts count with their mean size.
+fn bytes_from(runs: &RoomRuns, floor: Option<u64>) -> u64 {
+    let floor = floor.unwrap_or(0);
+    let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {
+        let count = u64::from(run.count);
+        u64::from(run.bytes) * (count - floor.saturating_sub(first.0)) / count
+    });
+    kept.sum()
+}

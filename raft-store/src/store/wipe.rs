@@ -1,0 +1,190 @@
+//! The part of a wipe that each node does by itself, once the log has rewritten the segments.
+//!
+//! The deleted bytes are then still in the replaced segment files, which snapshots keep, and in the files of the
+//! write-ahead log. All groups share that log, so every group builds a snapshot and purges its log up to the point at
+//! which the wipe began here. A file in the group's directory then records the wipe, so that a node which stops halfway
+//! begins again.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, BytesMut};
+
+use super::group_dir;
+use crate::env::{Disk, DiskFile, Env, Instant, OpenMode, WatchReceiver, now, pause, sleep, write_whole};
+use crate::error::{StoreError, io_at};
+use crate::group::Group;
+use crate::mutants;
+use crate::space::SpaceLevel;
+use crate::wal::Wal;
+use crate::watched::WatchReceiverOf;
+
+/// The file with the number of the newest complete wipe: 8 bytes, then their CRC-32C, both little-endian.
+const FILE: &str = "wiped";
+const FILE_BYTES: usize = 12;
+/// Interval between checks for a new wipe.
+const PERIOD: Duration = Duration::from_secs(1);
+/// Interval at which a wipe checks what it waits for.
+const POLL: Duration = Duration::from_millis(200);
+/// Time that followers get to fetch the entries which are about to be purged. After it, they need a snapshot.
+const FOLLOW: Duration = Duration::from_secs(1);
+/// Longest pause after a wipe. It is as long as the wipe was, so that wipes take at most half of the time.
+const REST_MAX: Duration = Duration::from_secs(30);
+
+/// The number of the newest wipe that is complete in the directory of a group; 0 if the file is missing or damaged.
+pub(super) async fn recorded<E: Env>(env: &E, group_dir: &Path) -> u64 {
+    let read = async { env.disk().open(&group_dir.join(FILE), OpenMode::Read).await?.read_at(0, FILE_BYTES).await };
+    let Ok(mut bytes) = read.await else { return 0 };
+    let number = bytes.get_u64_le();
+    if bytes.get_u32_le() == crc32c::crc32c(&number.to_le_bytes()) { number } else { 0 }
+}
+
+async fn record<E: Env>(env: &E, group_dir: &Path, number: u64) -> Result<(), StoreError> {
+    let mut bytes = BytesMut::with_capacity(FILE_BYTES);
+    bytes.put_u64_le(number);
+    bytes.put_u32_le(crc32c::crc32c(&number.to_le_bytes()));
+    write_whole(env.disk(), group_dir, FILE, bytes.freeze()).await.map_err(io_at("record a wipe in", group_dir))
+}
+
+/// Completes wipes until the store stops. `dir` is the node's data directory.
+pub(super) async fn run<E: Env>(
+    env: E,
+    dir: PathBuf,
+    wal: Wal<E>,
+    groups: Vec<Group<E>>,
+    mut stop: WatchReceiverOf<E, bool>,
+) {
+    let wiper = Wiper { env, dir, wal, groups };
+    let work = async {
+        loop {
+            pause::<E>(PERIOD).await;
+            let due = wiper.due();
+            if due.is_empty() {
+                continue;
+            }
+            let began = now::<E>();
+            if let Err(error) = Box::pin(wiper.wipe(&due)).await {
+                tracing::warn!(%error, "cannot remove the files that hold deleted messages; it will be tried again");
+            }
+            sleep::<E>(began.elapsed().min(REST_MAX)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.changed() => {}
+        () = work => {}
+    }
+}
+
+struct Wiper<E: Env> {
+    env: E,
+    dir: PathBuf,
+    wal: Wal<E>,
+    groups: Vec<Group<E>>,
+}
+
+impl<E: Env> Wiper<E> {
+    /// The shards whose segments are rewritten for a wipe that is not complete here, each with that wipe's number.
+    fn due(&self) -> Vec<(Group<E>, u64)> {
+        let done = self.groups.iter().map(|group| (group.clone(), group.view(|machine| machine.wipes().done)));
+        done.filter(|(group, done)| *done > group.wiped()).collect()
+    }
+
+    async fn wipe(&self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
+        let generation = self.leave_log_files().await?;
+        let ends: Vec<_> = self.groups.iter().map(|group| (group, last_index(group))).collect();
+        sleep::<E>(FOLLOW).await;
+        for (group, end) in &ends {
+            Box::pin(purge_log(group, *end)).await?;
+        }
+        while !self.remove_log_files(generation).await? {
+            sleep::<E>(POLL).await;
+        }
+
+        for (group, end) in ends {
+            let Some((_, number)) = due.iter().find(|(due, _)| due.id() == group.id()) else { continue };
+            Box::pin(remove_segments(group, end.unwrap_or(0))).await?;
+            record(&self.env, &group_dir(&self.dir, group.id()), *number).await?;
+            group.0.wiped.store(*number, Ordering::Relaxed);
+            tracing::info!(group = %group.id(), wipe = number, "deleted messages are gone from this node's files");
+        }
+        Ok(())
+    }
+
+    /// Lets the log continue in a new file, and returns the generation of that file.
+    async fn leave_log_files(&self) -> Result<u64, StoreError> {
+        if mutants::is("wipe-leaves-log") {
+            return Ok(0);
+        }
+        loop {
+            // The reserve is for files that the log cannot do without.
+            let has_space = self.groups.iter().all(|group| group.space().level() < SpaceLevel::Reserve);
+            if has_space
+                && let Some(generation) = self.wal.leave_files().await.map_err(io_at("switch the log in", &self.dir))?
+            {
+                return Ok(generation);
+            }
+            sleep::<E>(PERIOD).await;
+        }
+    }
+
+    async fn remove_log_files(&self, generation: u64) -> Result<bool, StoreError> {
+        self.wal.remove_left_files(generation).await.map_err(io_at("remove old log files in", &self.dir))
+    }
+}
+
+fn last_index<E: Env>(group: &Group<E>) -> Option<u64> {
+    group.0.log.state().last.map(|last| last.index)
+}
+
+/// Purges a group's log up to `end`. Waits until that entry is applied, and until no older snapshot is being sent.
+async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), StoreError> {
+    let stopped = |why: String| StoreError::Raft { group: group.id(), why };
+    loop {
+        // A new leader may have truncated the log.
+        let purged = group.0.log.state().purged.map(|purged| purged.index);
+        let Some(end) = end.min(last_index(group)).filter(|end| purged < Some(*end)) else { return Ok(()) };
+        if group.applied_index() >= end {
+            snapshot_from(group, end).await?;
+            if !group.0.replica.snapshots.needs_log(end) {
+                // Raft purges only below a snapshot that it has heard of, which may take until the next attempt.
+                group.0.raft.trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
+                group.0.raft.trigger().purge_log(end).await.map_err(|error| stopped(error.to_string()))?;
+            }
+        }
+        sleep::<E>(POLL / 10).await;
+        if group.0.log.state().purged.is_none_or(|purged| purged.index < end) {
+            sleep::<E>(POLL).await;
+        }
+    }
+}
+
+/// Leaves a group only with snapshots that reach `index`, which must be applied.
+async fn snapshot_from<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
+    let snapshots = &group.0.replica.snapshots;
+    let reaches = || snapshots.current().is_some_and(|newest| newest.index() >= Some(index));
+    while !(reaches() && snapshots.forget_before(index).await?) {
+        group.snapshot().await?;
+    }
+    Ok(())
+}
+
+/// Waits until the segment files are gone that were dropped or replaced before `index`. A running backup keeps them.
+async fn remove_segments<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
+    let snapshots = &group.0.replica.snapshots;
+    let index = index.min(group.applied_index());
+    let mut left: Option<BTreeSet<u64>> = None;
+    loop {
+        snapshot_from(group, index).await?;
+        let obsolete = snapshots.obsolete_segments().await?;
+        // Files that become obsolete later belong to a later wipe.
+        let left = left.get_or_insert_with(|| obsolete.clone());
+        left.retain(|id| obsolete.contains(id));
+        if left.is_empty() {
+            return Ok(());
+        }
+        sleep::<E>(POLL).await;
+    }
+}

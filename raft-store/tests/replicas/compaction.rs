@@ -1,0 +1,178 @@
+//! Compaction and wipes on three stores: sparse files shrink, deleted bytes leave every file, and readers see no
+//! difference, also on a node that was away or whose files are damaged.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use unibus_machine::WIPES_LEVEL;
+use unibus_proto::id::NodeId;
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::{FeatureLevel, MessageErase, RoomPurge, SegmentSealed, WipeBegin};
+use unibus_raft_store::StoreConfig;
+use unibus_raft_store::env::sleep;
+
+use crate::common::{Person, publish, room_id};
+use crate::replicas::lab::{Hub, Lab, LabEnv, SHARD, eventually};
+
+const QUIET: &str = "quiet.room";
+const BUSY: &str = "busy.room";
+const ROUNDS: u64 = 40;
+
+/// Three nodes whose segments have a small message of the quiet room between large ones of the busy room.
+async fn mixed() -> Lab {
+    let lab = Lab::formed(StoreConfig { checkpoint_log_bytes: 4 << 10, ..Lab::small() }).await;
+    let ada = Person::new("ada");
+    lab.propose(SHARD, Command::FeatureLevel(FeatureLevel { level: WIPES_LEVEL })).await;
+    for room in [QUIET, BUSY] {
+        lab.propose(SHARD, ada.create(room)).await;
+    }
+    for number in 1..=ROUNDS {
+        let quiet = ada.group(QUIET, "p", number, &[&format!("<quiet {number}>")]);
+        let busy = ada.group(BUSY, "p", number, &[&format!("<busy> {}", "x".repeat(4_000))]);
+        lab.propose(SHARD, publish(vec![quiet, busy])).await;
+    }
+    let index = seal(&lab).await;
+    lab.agree(SHARD, index).await;
+    lab
+}
+
+/// Reports the cut segments, as the node above the store does. Returns the leader's applied index.
+async fn seal(lab: &Lab) -> u64 {
+    let leader = lab.nodes[&lab.leader(SHARD).await].group(SHARD);
+    for (segment, _) in leader.view(|machine| machine.complete_segments(0, 999)).into_iter().filter(|it| !it.1) {
+        let entry = leader.sealed_segment(segment).expect("it is cut");
+        let sealed = SegmentSealed { segment, length: entry.length, hash: entry.hash.to_vec().into() };
+        lab.propose(SHARD, Command::SegmentSealed(sealed)).await;
+    }
+    leader.applied_index()
+}
+
+async fn purge_busy(lab: &Lab) {
+    let purge = RoomPurge { room_id: room_id(BUSY).to_bytes(), user: "ada".into(), before_sequence: u64::MAX };
+    lab.propose(SHARD, Command::RoomPurge(purge)).await;
+}
+
+async fn begin_wipe(lab: &Lab) {
+    lab.propose(SHARD, Command::WipeBegin(WipeBegin {})).await;
+    seal(lab).await;
+}
+
+async fn wiped(lab: &Lab, node: u64) {
+    eventually("the wipe", || (lab.nodes[&node].group(SHARD).wiped() == 1).then_some(())).await;
+}
+
+async fn compacted(lab: &Lab, node: u64) {
+    let group = lab.nodes[&node].group(SHARD);
+    let is_small = || group.sealed_segments().iter().map(|entry| entry.length).sum::<u64>() < 10_000;
+    eventually("small files", || is_small().then_some(())).await;
+}
+
+fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+    let search = |path: PathBuf| match path.is_dir() {
+        true => files_with(&path, text),
+        false => fs::read(&path).is_ok_and(has).then_some(path).into_iter().collect(),
+    };
+    paths.flat_map(search).collect()
+}
+
+async fn follower(lab: &Lab) -> u64 {
+    lab.leader(SHARD).await % 3 + 1
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sparse_files_become_one_small_file_with_the_same_bytes_on_every_node() {
+    let mut lab = mixed().await;
+    let before = lab.timeline(1, room_id(QUIET)).await;
+    purge_busy(&lab).await;
+    for node in 1..=3 {
+        compacted(&lab, node).await;
+        assert_eq!(lab.timeline(node, room_id(QUIET)).await, before, "node {node}");
+    }
+    let files = |node| lab.nodes[&node].group(SHARD).sealed_segments();
+    eventually("one file", || (1..=3).all(|node| files(node).len() == 1 && files(node) == files(1)).then_some(()))
+        .await;
+
+    for node in 1..=3 {
+        lab.kill(node).await;
+    }
+    lab.start_together([1, 2, 3]).await;
+    let index = lab.propose(SHARD, Command::FeatureLevel(FeatureLevel { level: WIPES_LEVEL })).await.index;
+    lab.agree(SHARD, index).await;
+    for node in 1..=3 {
+        assert_eq!(lab.timeline(node, room_id(QUIET)).await, before, "node {node} after a restart");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erased_message_leaves_every_file_also_on_a_node_that_was_down() {
+    let mut lab = mixed().await;
+    let away = follower(&lab).await;
+    lab.kill(away).await;
+    let erase = MessageErase { room_id: room_id(QUIET).to_bytes(), user: "ada".into(), sequence: 7 };
+    lab.propose(SHARD, Command::MessageErase(erase)).await;
+    let expected = lab.timeline(lab.leader(SHARD).await, room_id(QUIET)).await;
+    let with_content = expected.iter().filter(|entry| entry.bytes.ends_with(b">")).map(|entry| entry.sequence.0);
+    assert!(with_content.filter(|sequence| *sequence > 0).eq((1..=ROUNDS).filter(|sequence| *sequence != 7)));
+
+    seal(&lab).await;
+    for node in (1..=3).filter(|node| *node != away) {
+        wiped(&lab, node).await;
+    }
+    assert_ne!(files_with(&lab.dir_of(away), "<quiet 7>"), [] as [PathBuf; 0]);
+    lab.start(away).await;
+    wiped(&lab, away).await;
+    for node in 1..=3 {
+        assert_eq!(files_with(&lab.dir_of(node), "<quiet 7>"), [] as [PathBuf; 0]);
+        assert_eq!(lab.timeline(node, room_id(QUIET)).await, expected, "node {node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_backup_keeps_its_files_and_the_wipe_waits_for_it() {
+    let lab = mixed().await;
+    let node = follower(&lab).await;
+    let group = lab.nodes[&node].group(SHARD);
+    let env = LabEnv::new(Hub::default().join(NodeId(9)), 0);
+    let backup = group.export(&env).await.expect("a snapshot");
+    purge_busy(&lab).await;
+    begin_wipe(&lab).await;
+    wiped(&lab, lab.leader(SHARD).await).await;
+    sleep::<LabEnv>(Duration::from_secs(2)).await;
+
+    assert_eq!(group.wiped(), 0);
+    for sum in backup.files() {
+        let mut file = backup.open(&sum.hash).await.expect("it is there").expect("it is listed");
+        while file.next().await.expect("it has the right hash").is_some() {}
+    }
+    backup.end().await;
+    wiped(&lab, node).await;
+    assert_eq!(files_with(&lab.dir_of(node), "<busy>"), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_old_file_is_damaged_and_gone_elsewhere_fetches_the_new_one() {
+    let mut lab = mixed().await;
+    let before = lab.timeline(1, room_id(QUIET)).await;
+    let away = follower(&lab).await;
+    lab.nodes[&away].group(SHARD).snapshot().await.expect("a snapshot");
+    lab.kill(away).await;
+    let [path] = &files_with(&lab.dir_of(away).join("groups"), "<quiet 7>")[..] else { panic!("one segment") };
+    let mut bytes = fs::read(path).expect("readable");
+    let at = bytes.windows(9).position(|window| window == b"<quiet 7>").expect("it is there");
+    bytes[at] ^= 1;
+    fs::write(path, bytes).expect("writable");
+
+    purge_busy(&lab).await;
+    for node in (1..=3).filter(|node| *node != away) {
+        compacted(&lab, node).await;
+        lab.nodes[&node].group(SHARD).snapshot().await.expect("a snapshot");
+        let old = lab.dir_of(node).join(path.strip_prefix(lab.dir_of(away)).expect("below its directory"));
+        eventually("the old file is gone", || (!old.exists()).then_some(())).await;
+    }
+    lab.start(away).await;
+    compacted(&lab, away).await;
+    assert_eq!(lab.timeline(away, room_id(QUIET)).await, before);
+}
