@@ -85,7 +85,7 @@ impl Happened {
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    /// The [`ErrorCode`]'s name, or one of this program's own: USAGE, LOCAL, INTERRUPTED.
+    /// The [`ErrorCode`]'s name, or one of this program's own: USAGE, LOCAL, INTERRUPTED, NODE_DOWN.
     pub code: String,
     /// The failed step and its object, what was found and what was expected.
     pub message: String,

@@ -3,6 +3,7 @@
 
 mod backup;
 mod cluster;
+mod deletion;
 mod dev;
 mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]

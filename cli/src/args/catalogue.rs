@@ -60,6 +60,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("room info", Read, "subscribe to the room", "room"),
     ("room accept-restore", Destroy, "subscribe to the room", "restore_accepted"),
     ("room remove", Destroy, "admin of the room", "room_removed"),
+    ("room erase", Destroy, "admin of the room", "message_erased"),
     ("room purge", Destroy, "admin of the room", "room"),
     ("room member add", Write, "admin of the room", "member_change"),
     ("room member share", Write, "admin of the room", "history"),

@@ -133,8 +133,8 @@ pub enum RoomCommand {
     /// Your device signs the removal, and the nodes keep that signature for 30 days so that members can verify the
     /// removal.
     ///
-    /// The messages of a removed room become unreadable at once. However, rooms share data files on the nodes, so the
-    /// messages stay on disk for as long as other rooms still use those files.
+    /// The messages of a removed room become unreadable at once. Their bytes leave the nodes' files within an hour, or
+    /// right away with --wait. Backups that were taken earlier keep them.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:
@@ -145,8 +145,35 @@ pub enum RoomCommand {
     Remove {
         /// The room
         subject: Subject,
+        #[command(flatten)]
+        wipe: WipeArgs,
+    },
+    /// Erases one message of a room (room admins only)
+    ///
+    /// Use this for a password that was pasted by mistake. Readers and workers skip the message from then on, and the
+    /// other messages keep their sequence numbers. The nodes begin to remove its bytes from their files at once.
+    ///
+    /// Programs that have already received the message keep it, and so do backups that were taken earlier. Change the
+    /// password in any case.
+    #[command(
+        before_help = "Examples:
+  unibusctl room erase ops.chat 4711
+  unibusctl room erase ops.chat 4711 --wait --yes",
+        after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
+    )]
+    Erase {
+        /// The room
+        subject: Subject,
+        /// The sequence number of the message, as `sub` shows it
+        #[arg(value_name = "SEQ")]
+        sequence: u64,
+        #[command(flatten)]
+        wipe: WipeArgs,
     },
     /// Deletes the oldest messages of a room (room admins only)
+    ///
+    /// The messages become unreadable at once. Their bytes leave the nodes' files within an hour, or right away with
+    /// --wait. Backups that were taken earlier keep them.
     #[command(
         before_help = "Examples:
   unibusctl room purge ops.dpkg --before 4711
@@ -161,6 +188,8 @@ pub enum RoomCommand {
         /// `latest` deletes all messages
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,
+        #[command(flatten)]
+        wipe: WipeArgs,
     },
     /// Manages the members of a room and their roles
     #[command(
@@ -172,6 +201,15 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     Member(MemberCommand),
+}
+
+/// The option of the commands that delete messages.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct WipeArgs {
+    /// Remove the deleted bytes from the nodes' files now, and return when they are gone. If a node is down, the
+    /// command names it and exits with code 3
+    #[arg(long)]
+    pub wait: bool,
 }
 
 /// Limits on the entries that a room keeps. Limits that are not given stay as they are.

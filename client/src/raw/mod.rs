@@ -4,6 +4,7 @@
 pub(crate) mod blob;
 pub(crate) mod client;
 pub(crate) mod consumer;
+pub(crate) mod erasure;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
 pub(crate) mod look_back;

@@ -1,20 +1,18 @@
 //! `room`.
 
 use serde_json::{Value, json};
-use unibus_client::{Client, PurgeBefore, RoomSettings};
+use unibus_client::{Client, RoomSettings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole};
 
-use super::member;
 use super::own_rooms::is_own;
+use super::{delete, member};
 use crate::args::{Global, RetainArgs, RoomCommand};
 use crate::exit::{Failure, Result};
 use crate::output::{Column, FIELDS, Output, bytes, count, thousands};
-use crate::place::{self, Place};
 use crate::session::{During, Session, confirm_loss, sealer};
 use crate::time::rfc3339;
 
@@ -40,8 +38,11 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
         }
         RoomCommand::Info { subject } => info(&Session::open(global, out)?.client, subject, out).await,
         RoomCommand::AcceptRestore { subject } => accept_restore(subject, global, out).await,
-        RoomCommand::Remove { subject } => remove(subject, global, out).await,
-        RoomCommand::Purge { subject, before } => purge(subject, *before, global, out).await,
+        RoomCommand::Remove { subject, wipe } => delete::remove(subject, wipe.wait, global, out).await,
+        RoomCommand::Erase { subject, sequence, wipe } => {
+            delete::erase(subject, *sequence, wipe.wait, global, out).await
+        }
+        RoomCommand::Purge { subject, before, wipe } => delete::purge(subject, *before, wipe.wait, global, out).await,
         RoomCommand::Member(command) => member::run(command, global, out).await,
     }
 }
@@ -173,64 +174,6 @@ async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Resu
         )
     };
     out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
-}
-
-async fn remove(subject: &Subject, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
-    let step = format!("remove room {subject}");
-    let room = client.room(subject).await.during(&step)?;
-    let consequence = format!(
-        "room {subject}, which has {}, will be permanently deleted, together with {} of messages and all its consumers",
-        count(room.members.into(), "member"),
-        bytes(room.size_bytes),
-    );
-    confirm_loss(global, out, &consequence, subject.as_str())?;
-    // By its id: another room may have got the subject meanwhile.
-    let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))?;
-    client.remove_room(id).await.during(step)?;
-    let value = || json!({ "id": id.to_string(), "subject": subject.as_str() });
-    out.either("room_removed", value, || format!("{subject}\tremoved"))?;
-    out.hint(
-        "its disk space is reclaimed within a minute; the subject is free for a new room\nnext: unibusctl room list",
-    );
-    Ok(())
-}
-
-async fn purge(subject: &Subject, before: Place, global: &Global, out: Output) -> Result<()> {
-    let client = Session::open(global, out)?.client;
-    let step = format!("purge room {subject}");
-    let room = client.room(subject).await.during(&step)?;
-    let (before, words) = match before {
-        Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
-        Place::Latest => (PurgeBefore::Sequence(Sequence(room.head + 1)), "everything".into()),
-        Place::Sequence(sequence) => {
-            if sequence > room.head + 1 {
-                let head = room.head;
-                let message = format!(
-                    "--before: found {sequence}, expected at most {}, because the room's newest sequence number is \
-                     {head}",
-                    head + 1
-                );
-                return Err(Failure::usage(message).during(step).remedy(format!("unibusctl room info {subject}")));
-            }
-            (PurgeBefore::Sequence(Sequence(sequence)), format!("everything before sequence {sequence}"))
-        }
-        Place::Time(moment) => {
-            let ms = place::time_ms(&client, "--before", moment, out).await?;
-            (PurgeBefore::TimeMs(ms), format!("everything before {}", rfc3339(ms)))
-        }
-    };
-    confirm_loss(global, out, &format!("{words} in {subject} will be deleted for every reader"), subject.as_str())?;
-    let purged = client.purge_room(subject, before).await.during(step)?;
-    out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
-    out.hint(format!(
-        "{} deleted; their disk space is reclaimed within a minute\nnext: unibusctl room info {subject}",
-        match purged.floor.saturating_sub(room.floor) {
-            1 => "1 entry".into(),
-            entries => format!("{} entries", thousands(entries)),
-        }
-    ));
-    Ok(())
 }
 
 /// The policy with the given limits changed.
@@ -388,7 +331,7 @@ fn kind_of_keys(room: &Room) -> Option<&'static str> {
 }
 
 /// The JSON shape of a room.
-fn describe(room: &Room) -> Value {
+pub(super) fn describe(room: &Room) -> Value {
     let policy = room.policy.unwrap_or_default();
     let retention = policy.retention.unwrap_or_default();
     json!({

@@ -1,0 +1,147 @@
+//! `room remove`, `room purge` and `room erase`.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use serde_json::json;
+use unibus_client::{Client, Error, PurgeBefore};
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Room, Wipe};
+
+use super::room::describe;
+use crate::args::Global;
+use crate::exit::{Exit, Failure, Happened, Result};
+use crate::output::{Output, bytes, count, thousands};
+use crate::place::{self, Place};
+use crate::session::{During, Session, confirm_loss};
+use crate::time::rfc3339;
+
+const WITHIN_AN_HOUR: &str = "the deleted bytes leave the nodes' files within an hour";
+/// Interval at which a long wait says which nodes it is for.
+const REPORT: Duration = Duration::from_secs(30);
+
+/// Runs `room remove`.
+pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output) -> Result<()> {
+    let client = Session::open(global, out)?.client;
+    let step = format!("remove room {subject}");
+    let room = client.room(subject).await.during(&step)?;
+    let consequence = format!(
+        "room {subject}, which has {}, will be permanently deleted, together with {} of messages and all its consumers",
+        count(room.members.into(), "member"),
+        bytes(room.size_bytes),
+    );
+    confirm_loss(global, out, &consequence, subject.as_str())?;
+    // By its id: another room may have got the subject meanwhile.
+    let id = id_of(&room, &step)?;
+    client.remove_room(id).await.during(step)?;
+    let value = || json!({ "id": id.to_string(), "subject": subject.as_str() });
+    out.either("room_removed", value, || format!("{subject}\tremoved"))?;
+    let done = format!("room {subject} is removed");
+    let bytes = if wait { wiped(&client, client.begin_wipe(id).await, &done, out).await? } else { WITHIN_AN_HOUR };
+    out.hint(format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list"));
+    Ok(())
+}
+
+/// Runs `room purge`.
+pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global, out: Output) -> Result<()> {
+    let client = Session::open(global, out)?.client;
+    let step = format!("purge room {subject}");
+    let room = client.room(subject).await.during(&step)?;
+    let (before, words) = match before {
+        Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
+        Place::Latest => (PurgeBefore::Sequence(Sequence(room.head + 1)), "everything".into()),
+        Place::Sequence(sequence) => {
+            if sequence > room.head + 1 {
+                let head = room.head;
+                let message = format!(
+                    "--before: found {sequence}, expected at most {}, because the room's newest sequence number is \
+                     {head}",
+                    head + 1
+                );
+                return Err(Failure::usage(message).during(step).remedy(format!("unibusctl room info {subject}")));
+            }
+            (PurgeBefore::Sequence(Sequence(sequence)), format!("everything before sequence {sequence}"))
+        }
+        Place::Time(moment) => {
+            let ms = place::time_ms(&client, "--before", moment, out).await?;
+            (PurgeBefore::TimeMs(ms), format!("everything before {}", rfc3339(ms)))
+        }
+    };
+    confirm_loss(global, out, &format!("{words} in {subject} will be deleted for every reader"), subject.as_str())?;
+    let id = id_of(&room, &step)?;
+    let purged = client.purge_room(id, before).await.during(step)?;
+    out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
+    let done = format!("room {subject} is purged");
+    let bytes = if wait { wiped(&client, client.begin_wipe(id).await, &done, out).await? } else { WITHIN_AN_HOUR };
+    out.hint(format!(
+        "{} deleted; {bytes}\nnext: unibusctl room info {subject}",
+        match purged.floor.saturating_sub(room.floor) {
+            1 => "1 entry".into(),
+            entries => format!("{} entries", thousands(entries)),
+        }
+    ));
+    Ok(())
+}
+
+/// Runs `room erase`.
+pub async fn erase(subject: &Subject, sequence: u64, wait: bool, global: &Global, out: Output) -> Result<()> {
+    let client = Session::open(global, out)?.client;
+    let step = format!("erase message {sequence} of room {subject}");
+    let id = id_of(&client.room(subject).await.during(&step)?, &step)?;
+    let consequence = format!("message {sequence} in {subject} will be erased for every reader");
+    confirm_loss(global, out, &consequence, subject.as_str())?;
+    let wipe = client.erase_message(id, Sequence(sequence)).await.during(step)?;
+    let value = || json!({ "subject": subject.as_str(), "sequence": sequence });
+    out.either("message_erased", value, || format!("{subject}\t{sequence}\terased"))?;
+
+    let done = format!("message {sequence} of room {subject} is erased");
+    let bytes = match wait {
+        true => wiped(&client, Ok(wipe), &done, out).await?,
+        false => "the nodes are removing its bytes from their files now",
+    };
+    out.hint(format!("{bytes}; earlier backups, and programs that have received the message, still have it"));
+    Ok(())
+}
+
+fn id_of(room: &Room, step: &str) -> Result<RoomId> {
+    RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))
+}
+
+/// Waits for a wipe, and returns the words for its success. `done` says what has happened in any case.
+async fn wiped(
+    client: &Client,
+    wipe: std::result::Result<Wipe, Error>,
+    done: &str,
+    out: Output,
+) -> Result<&'static str> {
+    let unreachable = match wipe {
+        Ok(wipe) => wait_for(client, wipe, out).await,
+        Err(error) => Err(error),
+    };
+    let (code, problem) = match unreachable {
+        Ok(nodes) if nodes.is_empty() => return Ok("the deleted bytes are gone from the files of every node"),
+        Ok(nodes) => ("NODE_DOWN", format!("its bytes may remain on nodes that do not answer: {}", nodes.join(", "))),
+        Err(error) => (error.code.as_str(), format!("it is not known whether its bytes are gone: {}", error.message)),
+    };
+    let failure = Failure::local(format!("{done} and cannot be read, but {problem}"));
+    let failure = Failure { exit: Exit::Partly, code: code.into(), happened: Happened::Partly, ..failure };
+    Err(failure.remedy("bring back the nodes that `unibusctl status` shows as down; each removes the bytes by itself"))
+}
+
+async fn wait_for(client: &Client, wipe: Wipe, out: Output) -> std::result::Result<Vec<String>, Error> {
+    let mut wiped = pin!(client.wait_for_wipe(wipe));
+    loop {
+        if let Ok(ended) = tokio::time::timeout(REPORT, &mut wiped).await {
+            return ended;
+        }
+        if let Some(state) = client.wipe_state(wipe).await.ok().filter(|state| !state.busy.is_empty()) {
+            out.hint(format!(
+                "still waiting for {}; large files, a running backup or a full disk take longer, and Ctrl-C does not \
+                 stop the nodes' work",
+                state.busy.join(", ")
+            ));
+        }
+    }
+}
