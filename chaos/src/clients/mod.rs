@@ -3,6 +3,7 @@
 pub mod backups;
 pub(crate) mod consumers;
 pub(crate) mod ephemeral;
+pub(crate) mod erasures;
 pub(crate) mod fence;
 pub(crate) mod in_order;
 pub(crate) mod jobs;

@@ -52,6 +52,12 @@ pub enum Mutant {
     IdsForgottenEarly,
     /// A purge is acknowledged, and deletes nothing.
     PurgeIgnored,
+    /// An erase is acknowledged, and changes nothing.
+    EraseIgnored,
+    /// A rewritten segment file lacks the first entry that each room keeps.
+    RewriteDropsOneMore,
+    /// A wipe leaves the files of the write-ahead log as they are.
+    WipeLeavesLog,
     /// A room that was removed can be read on.
     RemovalIgnored,
     /// A node that is cut off goes on deciding who may read and publish in ephemeral rooms.

@@ -1,6 +1,7 @@
 //! Observations of a run from outside: answers to clients, deliveries to readers, the contents of each replica at the
 //! end, and the replicas' reports in between.
 
+pub mod erasures;
 pub mod file;
 pub mod in_order;
 pub mod jobs;
@@ -149,6 +150,8 @@ pub struct History {
     pub old_copies: old_copies::OldCopies,
     /// Rooms that were purged and removed.
     pub removals: removals::Removals,
+    /// Messages that were erased, and their neighbours.
+    pub erasures: erasures::Erasures,
     /// The history of the nodes that continued from a backup.
     pub restored: Option<Box<History>>,
     /// Messages of a consumer with a key.
@@ -315,6 +318,7 @@ pub(crate) mod testing {
         };
         History {
             dead_unseen: BTreeSet::new(),
+            erasures: Default::default(),
             publishes: (1..=10).map(publish).collect(),
             readers: vec![reader("r1", true, 0), reader("r2", false, 4)],
             scans: NODES.map(|node| ((node, ROOM), timeline.clone())).into(),

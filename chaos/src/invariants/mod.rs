@@ -3,6 +3,7 @@
 pub mod acked_durable;
 pub mod consumers;
 pub mod ephemeral;
+pub mod erasures;
 pub mod fence;
 pub mod in_order;
 pub mod jobs;
@@ -45,7 +46,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 20] = [
+pub const ALL: [Check; 21] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -62,6 +63,7 @@ pub const ALL: [Check; 20] = [
     log_time::check,
     old_copies::check,
     removals::check,
+    erasures::check,
     restored::check,
     in_order::check,
     jobs::check,

@@ -199,6 +199,10 @@ pub struct Plan {
     /// Clients without a disk use an encrypted room.
     #[serde(default)]
     pub keyrings: bool,
+    /// A client erases and purges messages, and has them wiped. Wipes purge the logs, so that nodes which are behind
+    /// need snapshots; the other runs let them catch up from long logs.
+    #[serde(default)]
+    pub erasures: bool,
     /// Faults, in order of time.
     pub faults: Vec<Timed>,
 }
@@ -230,6 +234,7 @@ impl Plan {
             pause_ms_max: [20, 60, 200][random.below(3) as usize],
             load_ms,
             keyrings: !seed.is_multiple_of(4),
+            erasures: seed % 5 < 2,
             link: link(&mut Random::stream(seed, "plan.net", 0)),
             sync_nanos: sync(&mut Random::stream(seed, "plan.disk", 0)),
             snapshot_log_bytes: [16 << 10, 64 << 10, 1 << 30][random.below(3) as usize],

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use unibus_client::Client;
 use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::stored::segment::{last_segment, rewrite_number};
+use unibus_raft_store::segment::segment_id;
 
 use crate::history::Status;
 use crate::history::record::Recorder;
@@ -175,6 +177,15 @@ impl Held {
         oldest.or(self.newest.get(group)).is_some_and(|oldest| name < oldest)
     }
 
+    /// True if the node has a rewritten file that may have replaced this one. Nodes remove replaced files, and write
+    /// their replacements, at different times.
+    fn has_rewritten(&self, (group, name): &Key) -> bool {
+        let last = |name: &str| segment_id(name).map(last_segment);
+        let names = self.sealed.keys().filter(|key| key.0 == *group).map(|key| &key.1).chain(self.newest.get(group));
+        let mut rewritten = names.filter(|own| segment_id(own).is_some_and(|id| rewrite_number(id) > 0));
+        rewritten.any(|own| last(own) >= last(name))
+    }
+
     /// Names a sealed file that the node lacks, unless the data may still be in its memory.
     fn lost(&self, all: &BTreeMap<Key, u64>) -> Option<String> {
         let mut unwritten = BTreeMap::new();
@@ -241,6 +252,7 @@ impl SegmentCheck {
             let sealed: BTreeMap<Key, u64> = sealed.map(|(key, path)| (key.clone(), bytes(path))).collect();
             for held in &of_nodes {
                 let mut expected = sealed.clone();
+                expected.retain(|key, _| !of_nodes.iter().any(|held| held.has_rewritten(key)));
                 expected.retain(|key, _| !(self.has_retention && held.is_past(key)));
                 held.lost(&expected).map_or(Ok(()), |what| Err(broken(what)))?;
             }

@@ -68,9 +68,9 @@ impl Run {
     fn unsealed(&self, id: NodeId) -> Option<String> {
         let node = self.cluster.node(id)?;
         self.cluster.groups().filter_map(|group| node.store().group(group)).find_map(|group| {
-            let known = |segment| group.view(|machine| machine.sealed_segment(segment).is_some());
-            let missing = group.sealed_segments().into_iter().find(|entry| !known(entry.id))?;
-            Some(format!("n{id}: {}: the log does not know segment {}, which was cut", group.id(), missing.id))
+            let complete = group.view(|machine| machine.complete_segments(0, usize::MAX));
+            let (missing, _) = complete.into_iter().find(|(_, is_sealed)| !is_sealed)?;
+            Some(format!("n{id}: {}: the log does not know segment {missing}, which was cut", group.id()))
         })
     }
 

@@ -244,6 +244,7 @@ impl Run {
         self.start_registers(plan, rooms).await?;
         self.start_log_time(plan, rooms).await?;
         self.start_removals(plan).await;
+        self.start_erasures(plan).await;
         self.start_in_order(plan).await;
         self.start_jobs(plan).await;
         let readers = self.start_readers(plan);
@@ -275,6 +276,7 @@ impl Run {
         self.drain_ephemeral(&members).await?;
         self.drain_consumer(rooms[0]).await?;
         self.drain_jobs().await?;
+        Box::pin(self.drain_erasures(plan)).await?;
         self.handle.note("drained");
         drop(sampler);
         self.power_cycle().await?;

@@ -167,6 +167,14 @@ impl SimDisk {
         all.into_iter().filter_map(|(path, inode)| disk.rot(&path, inode, random)).take(files as usize).collect()
     }
 
+    /// The paths of the files that contain these bytes.
+    pub fn files_with(&self, bytes: &[u8]) -> Vec<String> {
+        let files = &self.shared.lock().files;
+        let finder = aho_corasick::AhoCorasick::new([bytes]).expect("one short pattern");
+        let has = |inode| files.read(inode, 0, files.len(inode) as usize).is_ok_and(|all| finder.is_match(&all));
+        files.all().into_iter().filter(|(_, inode)| has(*inode)).map(|(path, _)| path.display().to_string()).collect()
+    }
+
     /// Holds all syncs, or releases them. While held, no sync returns and nothing becomes durable.
     pub fn hold_syncs(&self, hold: bool) {
         self.shared.held.send_if_modified(|held| std::mem::replace(held, hold) != hold);
