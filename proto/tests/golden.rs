@@ -132,6 +132,9 @@ fn rows_of_level_9() {
     check("row-message-id", &row::MessageIdRow { sequence: 7, digest: Some(9) });
     check("row-id-page", &row::IdPageRow { hashes: ex::id(1), last_ms: ex::AT });
     check("row-room-ids", &row::RoomIdsRow { count: 65, first_page: 2, forgotten_ms: ex::AT, due_ms: ex::AT + 1 });
+    check("row-skip-page", &row::SkipPageRow { bits: vec![1, 0, 2, 0], sum: 3, due_ms: ex::AT });
+    let runs = vec![row::ExpiringRun { first_sequence: 7, count: 2, expires_ms: ex::AT }];
+    check("row-expiring", &row::ExpiringRow { runs });
     check("row-dead", &row::DeadRow { deliveries: 3, key: 4, reason: "exit 1".into(), failed_ms: ex::AT });
     let shelf = |count| Some(row::ShelfRow { count, first_sequence: 3, end_sequence: 9 });
     let shared_with = vec!["bob".to_owned()];

@@ -193,7 +193,7 @@ fn consumers(registry: &mut Registry, figures: &Figures) {
             oldest.get_or_create(&labels).set(per(*oldest_ms, 1e3));
         }
     }
-    registry.register("consumer_waiting", "Entries that were never delivered", waiting);
+    registry.register("consumer_waiting", "Messages that the consumer has yet to deliver for the first time", waiting);
     registry.register("consumer_unacknowledged", "Entries that were delivered and are not acknowledged", unacked);
     registry.register("consumer_dead", "Dead letters of the consumer", dead);
     registry.register("consumer_oldest_seconds", "Age of the oldest unacknowledged entry", oldest);

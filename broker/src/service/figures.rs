@@ -111,6 +111,7 @@ impl<E: Env> Service<E> {
         let ends = now::<E>() + PATIENCE;
         let (mut consumers, mut times) = (Vec::new(), BTreeMap::new());
         for mut todo in self.worst_consumers(&mut seen.rounds) {
+            self.skip_to_job(&mut todo);
             let oldest = (todo.room, todo.left.start);
             let at_ms = match seen.times.get(&oldest) {
                 Some(known) => Some(Some(*known)),

@@ -156,9 +156,9 @@ async fn the_consumers_of_others_are_for_admins_in_rooms_that_they_may_read() {
         put(user, room, ConsumerSettings::default()).await;
     }
     alice.publish(&shared, 1, &["a", "b"]).await.unwrap();
-    // The creation of a room and a new member are entries as well; alone, they are no work.
-    let (of_alice, of_bob) =
-        (("alice".to_owned(), "jobs.shared".to_owned(), 4), ("bob".to_owned(), "jobs.shared".to_owned(), 4));
+    // The creation of a room and a new member are entries as well, but no work.
+    let of_alice = ("alice".to_owned(), "jobs.shared".to_owned(), 2);
+    let of_bob = ("bob".to_owned(), "jobs.shared".to_owned(), 2);
     let bobs_own = ("bob".to_owned(), "jobs.own".to_owned(), 0);
 
     assert_eq!(listed(&bob, Some(&shared), false).await, (vec![of_bob.clone()], 1));
@@ -187,7 +187,7 @@ async fn a_consumer_is_paused_moved_and_tells_what_is_left() {
         async { there.service.put_consumer(&there.caller, request).await.map(|answer| answer.consumer.unwrap()) }
     };
     let paused = change(PutConsumerRequest { paused: Some(true), ..Default::default() }).await.unwrap();
-    assert!(paused.paused && paused.undelivered == 4);
+    assert!(paused.paused && paused.undelivered == 3);
     assert_eq!(fetch(&alice, &room, 9, Duration::ZERO).await, Ok(vec![]));
     change(PutConsumerRequest { paused: Some(false), ..Default::default() }).await.unwrap();
     let found = fetch(&alice, &room, 1, PATIENCE).await.unwrap();

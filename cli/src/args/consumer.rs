@@ -48,9 +48,9 @@ pub enum ConsumerCommand {
     Put(ConsumerPutArgs),
     /// Lists your consumers and their backlogs
     ///
-    /// In the output, the column `backlog` counts messages that have not been delivered yet. `unacked` counts messages
-    /// that a worker is processing or that are waiting for a retry. `dead` counts dead letters. `oldest` is the age of
-    /// the oldest unacknowledged message.
+    /// In the output, the column `backlog` counts messages that have not been delivered yet and have not expired; a file
+    /// counts as one. `unacked` counts messages that a worker is processing or that are waiting for a retry. `dead`
+    /// counts dead letters. `oldest` is the age of the oldest unacknowledged message.
     #[command(
         before_help = "Examples:\n  unibusctl consumer list jobs.in\n  unibusctl consumer list 'jobs.>' --json",
         after_help = "Next: unibusctl consume SUBJECT NAME"

@@ -203,6 +203,37 @@ fn a_paused_consumer_with_a_backlog_is_not_empty() {
 }
 
 #[test]
+fn a_backlog_counts_only_the_messages_that_a_worker_gets() {
+    let node = Node::start();
+    node.ok("consumer put 'jobs.>' w");
+    node.ok("identity new bob && u user add bob --key bob.pub");
+    node.ok("room create jobs.mixed --plaintext && u pub jobs.mixed stays && u room member add jobs.mixed bob");
+    fs::write(node.path().join("large"), vec![b'x'; 3 << 20]).unwrap();
+    node.ok("blob put jobs.mixed large");
+    let expire_many = || assert_eq!(node.shell("seq 100 | u pub jobs.mixed --lines --ttl 1s").code, Some(0));
+    let wait_for = |backlog: u64| {
+        until("the expired messages have left the backlog", || {
+            let list: serde_json::Value = serde_json::from_str(&node.ok("consumer list jobs.mixed --json")).unwrap();
+            (list["consumers"][0]["backlog"] == backlog).then(|| list["consumers"][0]["oldest"].is_string())
+        })
+    };
+
+    expire_many();
+    assert!(wait_for(2), "the oldest message has an age");
+    assert!(node.ok("check consumer jobs.mixed w").contains("2 messages waiting"));
+    assert!(node.shell("u consumer pause 'jobs.>' w").err.contains("2 messages left to deliver"));
+    let said = node.shell("u consume jobs.mixed w --until-empty");
+    assert!(said.code == Some(3) && said.err.contains("2 messages not delivered yet"), "{said:?}");
+    node.ok("consumer resume jobs.mixed w");
+    assert!(node.shell("u consume jobs.mixed w --until-empty -- true").err.contains("done: 2 messages"));
+
+    node.ok("consumer pause jobs.mixed w");
+    expire_many();
+    assert!(!wait_for(0), "no message is the oldest");
+    node.ok("consume jobs.mixed w --until-empty");
+}
+
+#[test]
 fn undoing_a_reset_brings_back_unacknowledged_messages() {
     let node = Node::start();
     node.room("jobs.undo", "1 2 3 4");

@@ -251,6 +251,39 @@ pub struct SpanRow {
     #[prost(uint64, tag = "7")]
     pub expires_ms: u64,
 }
+/// shard: the entries among 256 consecutive ones that consumers skip, without roster events. By room and page.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SkipPageRow {
+    /// One bit for each entry, 64 in each number, the lowest bit first; empty = none is set.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub bits: ::prost::alloc::vec::Vec<u64>,
+    /// Number of bits that are set in this page and the following ones that it sums up.
+    #[prost(uint64, tag = "2")]
+    pub sum: u64,
+    /// Log time under which the page's ExpiringRow is stored; 0 = it has none.
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
+}
+/// shard: the messages of a page whose time to live is not over yet. By the earliest of their times, room and page.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExpiringRow {
+    /// Ascending by sequence.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<ExpiringRun>,
+}
+/// Consecutive messages that expire in the same second.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpiringRun {
+    /// The first sequence.
+    #[prost(uint64, tag = "1")]
+    pub first_sequence: u64,
+    /// Number of messages.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// Log time of the end of that second.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
+}
 /// shard: a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberRow {

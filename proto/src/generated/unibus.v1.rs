@@ -5368,7 +5368,8 @@ pub struct Consumer {
     /// Subject of the room.
     #[prost(string, tag = "13")]
     pub subject: ::prost::alloc::string::String,
-    /// Entries of the room from `next_sequence` on, which were never delivered.
+    /// The backlog: messages from `next_sequence` on that the consumer will deliver. Roster events, parts of blobs and
+    /// expired messages do not count, except for parts and messages that were stored below feature level 9.
     #[prost(uint64, tag = "14")]
     pub undelivered: u64,
     /// True while nothing is delivered.

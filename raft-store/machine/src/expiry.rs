@@ -1,9 +1,11 @@
 //! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers and ids,
-//! collects keyrings, continues sweeps, and has `retention.rs` check rooms whose entries have become too old.
+//! collects keyrings, continues sweeps, takes expired messages out of backlogs, and has `retention.rs` check rooms whose
+//! entries have become too old.
 
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
 
+use crate::backlog;
 use crate::consumer::filter;
 use crate::e2e::keyring;
 use crate::key::{Key, ordinal, range_of_kind};
@@ -39,6 +41,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
     ids::tick(step);
     filter::tick(step);
     retention::tick(step);
+    backlog::tick(step);
     Ok(done())
 }
 
@@ -51,9 +54,9 @@ pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
         let (key, _) = rows.scan(&from, &to, 1).into_iter().next()?;
         match Key::parse(&key)? {
             Key::RequestExpiry(at, _) | Key::ProducerExpiry(at, ..) | Key::RetentionDue(at, _) => Some(at),
-            Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) | Key::IdsDue(at, _) => Some(at),
+            Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) | Key::IdsDue(at, _) | Key::Expiring(at, ..) => Some(at),
             _ => None,
         }
     };
-    KINDS.into_iter().chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE]).filter_map(first).min()
+    KINDS.into_iter().chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING]).filter_map(first).min()
 }

@@ -47,6 +47,7 @@
 //! | `room/` | a room in its shard: members, access, timeline, retention and removal |
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
+//! | `backlog/` | counting the entries that consumers deliver |
 //! | `e2e/` | the keys that nodes keep for encrypted rooms |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
@@ -54,6 +55,7 @@
 //! before it proposes.
 
 mod apply;
+mod backlog;
 mod batch;
 mod consumer;
 mod e2e;
@@ -72,6 +74,7 @@ mod step;
 mod views;
 
 pub use apply::Machine;
+pub use backlog::is_search;
 pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WORK_QUEUES_LEVEL};

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::StoredDelivery;
+use unibus_machine::{StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -48,8 +48,6 @@ const CLOCKS_APART: Duration = Duration::from_millis(50);
 const LOOK: usize = 1_000;
 /// Consumers in a list over all rooms.
 const BUSIEST_MAX: usize = 100;
-/// Headers of requests that look for a free replier (`client/src/bus/requester.rs`). Such messages hold no work.
-const SEARCHES: [&str; 2] = ["unibus-ask", "unibus-offer"];
 
 /// The consumer of a request, in a room that its user may read.
 struct Asked {
@@ -161,9 +159,11 @@ impl<E: Env> Service<E> {
         };
         match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
-                reply.consumer = reply
-                    .consumer
-                    .map(|it| ToDo::of(asked.access.shard, asked.access.room, &asked.access.row, it).consumer);
+                let Asked { access, user, name, .. } = asked;
+                let replica = self.shards().group(access.shard)?;
+                let undelivered =
+                    replica.view(|machine| machine.consumer_backlog(access.room, &user, &name)).unwrap_or(0);
+                reply.consumer = reply.consumer.map(|it| Consumer { subject: access.row.subject, undelivered, ..it });
                 Ok(reply)
             }
             (_, other) => Err(unexpected("consumer put", &other)),
@@ -270,9 +270,19 @@ impl<E: Env> Service<E> {
         Ok(ListConsumersResponse { consumers, others: 0, more })
     }
 
-    /// Log time of the first message that a consumer has not finished; `None` if only changes of the roster and the like are
-    /// left, which are no work and then leave its backlog. After many of these, the time of the last one that was read.
+    /// Drops the first entries that a consumer has left, as far as the shard knows that they hold no work.
+    pub(in crate::service) fn skip_to_job(&self, todo: &mut ToDo) {
+        let Ok(replica) = self.shards().group(todo.shard) else { return };
+        let has_work = todo.consumer.undelivered > 0 || todo.consumer.unacked > 0;
+        let first = replica.view(|machine| machine.next_job(todo.room, todo.left.start)).filter(|_| has_work);
+        todo.left.start = first.map_or(todo.left.end, |first| first.min(todo.left.end));
+    }
+
+    /// Log time of the first message that a consumer has not finished; `None` if it has none, and then its backlog is 0.
+    /// Entries from before feature level 9 have to be read to tell whether they hold work. After many that hold none, the
+    /// result is the time of the last one that was read.
     pub(in crate::service) async fn first_message_ms(&self, todo: &mut ToDo) -> Outcome<Option<u64>> {
+        self.skip_to_job(todo);
         let mut passed_ms = None;
         for sequence in todo.left.clone().take(OTHERS_LOOKED_AT as usize) {
             let found = self.read_timeline(todo.shard, todo.room, sequence, 1, 1).await?;
@@ -496,8 +506,7 @@ pub(in crate::service) struct ToDo {
 impl ToDo {
     pub fn of(shard: GroupId, room: RoomId, row: &RoomRow, consumer: Consumer) -> Self {
         let left = consumer.acked_to.max(row.floor).min(row.next_sequence)..row.next_sequence;
-        let undelivered = row.next_sequence.saturating_sub(consumer.next_sequence.max(row.floor));
-        Self { shard, room, consumer: Consumer { subject: row.subject.clone(), undelivered, ..consumer }, left }
+        Self { shard, room, consumer: Consumer { subject: row.subject.clone(), ..consumer }, left }
     }
 
     /// Entries that the consumer has not finished.
@@ -560,9 +569,8 @@ pub(in crate::service) fn is_message(stored: &StoredDelivery) -> Outcome<bool> {
 /// The message in which an entry holds work for a consumer.
 pub(super) fn work_in(stored: &StoredDelivery) -> Outcome<Option<StoredMessage>> {
     let entry = super::messages::decode(std::slice::from_ref(stored))?.pop().and_then(|Delivery { entry, .. }| entry);
-    let is_search = |message: &StoredMessage| message.headers.iter().any(|header| SEARCHES.contains(&&*header.name));
     Ok(match entry {
-        Some(delivery::Entry::Message(message)) if !is_search(&message) => Some(message),
+        Some(delivery::Entry::Message(message)) if !is_search(&message.headers) => Some(message),
         _ => None,
     })
 }

@@ -223,8 +223,13 @@ async fn time_of_first(
 
 /// The verdict on a consumer whose oldest unfinished message has this age.
 fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> Found {
-    let undelivered = (room.head + 1).saturating_sub(consumer.next_sequence.max(room.floor));
-    let (waiting, dead) = (undelivered + u64::from(consumer.waiting), u64::from(consumer.dead));
+    // Versions that do not name the user do not count the backlog either.
+    let undelivered = match consumer.user.is_empty() {
+        true => (room.head + 1).saturating_sub(consumer.next_sequence.max(room.floor)),
+        false => consumer.undelivered,
+    };
+    let waiting = undelivered + u64::from(consumer.waiting);
+    let dead = u64::from(consumer.dead);
     let in_hand = u64::from(consumer.unacked.saturating_sub(consumer.waiting));
     let figures = vec![
         Figure::new("waiting", waiting, "").within(limits.waiting),
@@ -368,8 +373,8 @@ mod tests {
 
     #[test]
     fn a_backlog_counts_what_no_worker_has() {
-        let consumer = Consumer { unacked: 7, waiting: 3, dead: 1, ..of_user("bob") };
-        let room = Room { subject: "ops.jobs".into(), head: 14, ..Room::default() };
+        let consumer = Consumer { undelivered: 10, unacked: 7, waiting: 3, dead: 1, ..of_user("bob") };
+        let room = Room { subject: "ops.jobs".into(), head: 99, ..Room::default() };
         let age = Duration::from_secs(90);
         let of = |waiting, dead| {
             let limits = Limits { waiting, dead, oldest: Some(bounds(None, Duration::from_secs(90))) };
@@ -381,6 +386,9 @@ mod tests {
         assert_eq!(of(Some(bounds(Some(12), 13)), None).verdict, Verdict::Warning);
         assert_eq!(of(Some(bounds(None, 12)), None).verdict, Verdict::Critical);
         assert_eq!(of(None, Some(bounds(None, 0))).verdict, Verdict::Critical);
+
+        let unlimited = Limits { waiting: None, oldest: None, dead: None };
+        assert_eq!(backlog(&of_user(""), &room, age, unlimited).value["waiting"], 95, "an earlier version of the node");
     }
 
     #[test]

@@ -430,9 +430,8 @@ impl Work {
         if left.is_empty() && !is_held_back {
             return Ok(());
         }
-        let behind = (self.bus.room(subject.as_str()).await?.head + 1).saturating_sub(state.next_sequence);
-        if behind > 0 {
-            left.push(format!("{} not delivered yet", count(behind, "message")));
+        if state.undelivered > 0 {
+            left.push(format!("{} not delivered yet", count(state.undelivered, "message")));
         }
         let remedy = match state.dead {
             _ if state.paused => {

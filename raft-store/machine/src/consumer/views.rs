@@ -12,6 +12,7 @@ use super::dead::{self, Shelf};
 use super::unacked::end;
 use super::{ConsumerId, in_range};
 use crate::apply::Machine;
+use crate::backlog;
 use crate::key::{self, Key, ordinal};
 use crate::meta::cluster::WORK_QUEUES_LEVEL;
 use crate::rows::{self, Rows};
@@ -52,6 +53,16 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
     }
 }
 
+/// The number of messages that a consumer has yet to reach and will deliver.
+fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
+    let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
+    let from = row.next_sequence.max(room.floor);
+    // After a reset, dead letters lie ahead. One page of them is read, so that the cost has a bound.
+    let ahead = Shelf::Dead.find(rows, (id, row.dead), from..u64::MAX, DEAD_MAX as usize);
+    let dead = ahead.iter().filter(|(sequence, _)| !backlog::is_marked(rows, id.room, *sequence)).count();
+    backlog::jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
+}
+
 impl<R: Rows> Machine<R> {
     fn consumer_row(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(ConsumerId, ConsumerRow)> {
         let id = ConsumerId { room, user: user.clone(), name: name.clone() };
@@ -59,11 +70,13 @@ impl<R: Rows> Machine<R> {
         Some((id, row))
     }
 
-    /// The consumers in a range of keys, each with its user.
+    /// The consumers in a range of keys, each with its user and its backlog.
     fn described(&self, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, Consumer)> {
         let group = self.group_row();
         let describe = |(id, row): (ConsumerId, _)| {
-            let consumer = Consumer { user: id.user.to_string(), ..describe(&self.rows, &group, &id, row) };
+            let undelivered = undelivered(&self.rows, &id, &row);
+            let consumer =
+                Consumer { user: id.user.to_string(), undelivered, ..describe(&self.rows, &group, &id, row) };
             (id, consumer)
         };
         in_range(&self.rows, range, limit).into_iter().map(describe).collect()
@@ -89,6 +102,12 @@ impl<R: Rows> Machine<R> {
         let found = self.described((from, to), limit);
         let last = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.key().encode().into());
         (found.into_iter().map(|(id, consumer)| (id.room, consumer)).collect(), last)
+    }
+
+    /// The number of messages that a consumer has yet to reach and will deliver (shard); `None` if there is no such
+    /// consumer.
+    pub fn consumer_backlog(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
+        self.consumer_row(room, user, name).map(|(id, row)| undelivered(&self.rows, &id, &row))
     }
 
     /// The users who may work with a consumer beside its own (shard); `None` if there is no such consumer.

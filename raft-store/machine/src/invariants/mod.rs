@@ -21,6 +21,7 @@ use unibus_proto::v1::{
 };
 
 use crate::apply::Machine;
+use crate::backlog;
 use crate::consumer;
 use crate::e2e::keyring;
 use crate::key::{self, Key, ordinal};
@@ -57,6 +58,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     ids::check(machine)?;
     each_row::<_, DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| devices_match_their_list(rows, key, &row))?;
     consumer::check(machine)?;
+    backlog::check(rows)?;
     removals_have_their_room(rows)?;
     keys::check(rows)?;
     keyring::check(rows)?;

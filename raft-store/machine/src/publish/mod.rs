@@ -30,6 +30,7 @@ use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
 
 use crate::apply::Machine;
+use crate::backlog::Arrivals;
 use crate::consumer;
 use crate::e2e::keyring::KeyUses;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
@@ -69,12 +70,14 @@ struct Loaded {
 struct Room {
     row: RoomRow,
     is_changed: bool,
+    arrivals: Arrivals,
 }
 
 impl Loaded {
     fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
         let mut work = retention::Work::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
+            room.arrivals.flush(step, (id, &room.row));
             retention::enforce(step, (id, &mut room.row), &mut work);
             consumer::wake(step, id, &mut room.row);
             rows::put(step.rows, &Key::Room(id), &room.row);
@@ -115,6 +118,8 @@ struct Publishing<'a> {
     producer: &'a mut Producer,
     keys: &'a mut KeyUses,
     sender: Sender,
+    /// Time to live of the messages in ms; 0 = no limit.
+    ttl_ms: u64,
     appender: Appender,
     outcomes: Vec<PublishOutcome>,
 }
@@ -150,7 +155,7 @@ impl<'a> Publishing<'a> {
             Entry::Occupied(room) => room.into_mut(),
             Entry::Vacant(place) => {
                 let row = rows::get(step.rows, &Key::Room(ids.room)).ok_or_else(|| room_not_found(ids.room))?;
-                place.insert(Room { row, is_changed: false })
+                place.insert(Room { row, is_changed: false, arrivals: Arrivals::default() })
             }
         };
         let denied = loaded.denied.entry((ids.room, ids.user.clone()));
@@ -167,7 +172,17 @@ impl<'a> Publishing<'a> {
         producer.keep(group.kept_ms);
         let sender = Sender::new(ids.user.as_str(), &group.device_id, &group.producer_id);
         let appender = Appender::for_messages(&sender, &group.messages, group.ttl_ms);
-        Ok(Self { ids, room, denied, producer, keys: &mut loaded.keys, sender, appender, outcomes: Vec::new() })
+        Ok(Self {
+            ids,
+            room,
+            denied,
+            producer,
+            keys: &mut loaded.keys,
+            sender,
+            ttl_ms: group.ttl_ms,
+            appender,
+            outcomes: Vec::new(),
+        })
     }
 
     fn run<R: Rows>(
@@ -219,6 +234,7 @@ impl<'a> Publishing<'a> {
             return self.repeat(step, &known, digest, sealed.as_ref());
         }
 
+        self.room.arrivals.note(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
         if let Some(id) = id {
             id.remember(step, sequence);

@@ -21,6 +21,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{RoomRow, SegmentRow, SpanRow};
 use unibus_proto::v1::RoomRetention;
 
+use crate::backlog;
 use crate::consumer;
 use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
@@ -217,11 +218,13 @@ pub(crate) fn enforce<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut
         *work.released.entry(span.segment).or_default() += floor - room.floor;
         room.size_bytes = room.size_bytes.saturating_sub(bytes_below(&span, floor) - bytes_below(&span, room.floor));
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
+        let pages = backlog::forget(step.rows, (id, room), floor);
         room.floor = floor;
         if floor == end(&span) {
             work.left -= 1;
             forget_oldest(step.rows, id, room);
         }
+        work.left = work.left.saturating_sub(pages);
     }
     if closing::is_closed(room) {
         return closing::tidy(step, (id, room), work);

@@ -53,6 +53,8 @@
 //! | 51 | Sweep: handle, 0, name, 0, filter | `SweepRow`: a change that has not reached all rooms | shard |
 //! | 52 | WorkDue: handle, 0, name, 0, time, room id | empty: the room has work for the consumer from then on | shard |
 //! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
+//! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
+//! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -162,6 +164,10 @@ pub enum Key<'a> {
     WorkDue(&'a str, &'a str, u64, RoomId),
     /// A consumer that was removed from a room although a filter selects the room.
     LeftOut(RoomId, &'a str, &'a str),
+    /// A page of the entries that consumers skip.
+    SkipPage(RoomId, u64),
+    /// The messages of a page that have a time to live, by the time at which the first one expires.
+    Expiring(u64, RoomId, u64),
 }
 
 /// The first byte of each kind of key.
@@ -217,6 +223,8 @@ pub mod ordinal {
     pub const SWEEP: u8 = 51;
     pub const WORK_DUE: u8 = 52;
     pub const LEFT_OUT: u8 = 53;
+    pub const SKIP_PAGE: u8 = 60;
+    pub const EXPIRING: u8 = 61;
 }
 
 impl<'a> Key<'a> {
@@ -273,6 +281,8 @@ impl<'a> Key<'a> {
             Self::Sweep(..) => ordinal::SWEEP,
             Self::WorkDue(..) => ordinal::WORK_DUE,
             Self::LeftOut(..) => ordinal::LEFT_OUT,
+            Self::SkipPage(..) => ordinal::SKIP_PAGE,
+            Self::Expiring(..) => ordinal::EXPIRING,
         }
     }
 
@@ -331,6 +341,8 @@ impl<'a> Key<'a> {
             Self::WorkDue(user, name, at, room) => {
                 [head, user.as_bytes(), &[0], name.as_bytes(), &[0], &number(at), &room.0].concat()
             }
+            Self::SkipPage(room, page) => [head, &room.0, &number(page)].concat(),
+            Self::Expiring(at, room, page) => [head, &number(at), &room.0, &number(page)].concat(),
             Self::Keyring(room, keyring) => [head, &room.0, &keyring].concat(),
             Self::Wrap(room, keyring, reader, giver) => [head, &room.0, &keyring, &reader.0, &giver.0].concat(),
             Self::Ticket(room, keyring, session) => [head, &room.0, &keyring, &session].concat(),
@@ -400,6 +412,8 @@ impl<'a> Key<'a> {
             ordinal::SWEEP => Self::Sweep(rest.name()?, rest.name()?, rest.name()?),
             ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
             ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
+            ordinal::SKIP_PAGE => Self::SkipPage(RoomId(rest.array()?), rest.number()?),
+            ordinal::EXPIRING => Self::Expiring(rest.number()?, RoomId(rest.array()?), rest.number()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)

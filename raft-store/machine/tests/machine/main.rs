@@ -4,6 +4,7 @@
 mod common;
 
 mod access;
+mod backlog;
 mod batch;
 mod check;
 mod consumers;

@@ -56,6 +56,8 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Sweep("alice", "billing", "jobs.>"), 51),
         (Key::WorkDue("alice", "billing", 5, ROOM), 52),
         (Key::LeftOut(ROOM, "alice", "billing"), 53),
+        (Key::SkipPage(ROOM, 2), 60),
+        (Key::Expiring(5, ROOM, 2), 61),
     ]
 }
 

@@ -1,0 +1,86 @@
+//! Messages with a time to live, until a tick marks them as skipped. Each page of [`skips`] that has such messages has
+//! one row for them, under the time at which the first one expires. Times are rounded up to whole seconds, the interval
+//! of ticks, so that a busy room has few runs.
+
+use unibus_proto::id::RoomId;
+use unibus_proto::row::{ExpiringRow, ExpiringRun, RoomRow};
+
+use super::skips;
+use crate::key::{Key, ordinal, range_of_kind};
+use crate::rows::{self, Rows};
+use crate::step::Step;
+
+const SECOND_MS: u64 = 1_000;
+/// Pages that one tick looks at, so that it cannot hold up the group.
+const TICK_PAGES_MAX: usize = 256;
+
+/// The run of one message.
+pub(super) fn run(sequence: u64, expires_ms: u64) -> ExpiringRun {
+    let expires_ms = expires_ms.div_ceil(SECOND_MS).saturating_mul(SECOND_MS);
+    ExpiringRun { first_sequence: sequence, count: 1, expires_ms }
+}
+
+/// The first sequence after a run.
+pub(super) fn end(run: &ExpiringRun) -> u64 {
+    run.first_sequence + run.count
+}
+
+/// Appends a run, joined with the last one if it follows that and expires with it.
+pub(super) fn push(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
+    match runs.last_mut() {
+        Some(last) if end(last) == run.first_sequence && last.expires_ms == run.expires_ms => last.count += run.count,
+        _ => runs.push(run),
+    }
+}
+
+/// Adds the runs of a room's newest messages to their pages.
+pub(super) fn add<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
+    let mut parts = Vec::new();
+    for run in runs {
+        for (page, part) in skips::by_page(run.first_sequence..end(run)) {
+            parts.push((page, ExpiringRun { first_sequence: part.start, count: part.end - part.start, ..*run }));
+        }
+    }
+
+    for of_page in parts.chunk_by(|(one, _), (other, _)| one == other) {
+        let page = of_page[0].0;
+        let key = Key::Expiring(skips::read(rows, id, page).due_ms, id, page);
+        let mut runs = rows::get::<ExpiringRow>(rows, &key).unwrap_or_default().runs;
+        of_page.iter().for_each(|(_, run)| push(&mut runs, *run));
+        replace(rows, id, page, runs);
+    }
+}
+
+/// Stores the runs of a page in place of its earlier ones.
+fn replace<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
+    let mut row = skips::read(rows, id, page);
+    let due_ms = runs.iter().map(|run| run.expires_ms).min().unwrap_or(0);
+    if due_ms != row.due_ms {
+        if row.due_ms != 0 {
+            rows::delete(rows, &Key::Expiring(row.due_ms, id, page));
+        }
+        row.due_ms = due_ms;
+        rows::put(rows, &Key::SkipPage(id, page), &row);
+    }
+    if due_ms != 0 {
+        rows::put(rows, &Key::Expiring(due_ms, id, page), &ExpiringRow { runs });
+    }
+}
+
+/// Marks the messages that have expired.
+pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+    let now_ms = step.aged_ms();
+    let (from, _) = range_of_kind(ordinal::EXPIRING);
+    let to = [&[ordinal::EXPIRING], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
+    for (key, value) in step.rows.scan(&from, &to, TICK_PAGES_MAX) {
+        let Some(Key::Expiring(_, id, page)) = Key::parse(&key) else {
+            unreachable!("{key:?} among the expiring messages")
+        };
+        let room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a page has its room");
+        let mut runs = rows::decode::<ExpiringRow>(&key, value).runs;
+        for run in runs.extract_if(.., |run| run.expires_ms <= now_ms) {
+            skips::mark(step.rows, (id, &room), run.first_sequence..end(&run));
+        }
+        replace(step.rows, id, page, runs);
+    }
+}
