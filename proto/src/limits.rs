@@ -80,6 +80,17 @@ pub const LETTERS_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Entries of a consumer that are delivered and not acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
+/// Messages that may wait for a retry or for their key before a consumer delivers no new ones. Each may be a run of its
+/// own in the consumer's row, which every fetch and settlement rewrites.
+pub const WAITING_MAX: u32 = 1_024;
+/// Shortest time that a consumer may give its workers to acknowledge a message.
+pub const ACK_WAIT_MS_MIN: u64 = 1_000;
+/// Longest time that a consumer may give its workers to acknowledge a message.
+pub const ACK_WAIT_MS_MAX: u64 = 12 * 3_600_000;
+/// Longest delay before a failed message is delivered again.
+pub const RETRY_MS_MAX: u64 = 3_600_000;
+/// Deliveries that a consumer may allow before a message becomes a dead letter.
+pub const DELIVERIES_MAX: u32 = 1_000;
 /// Dead letters of a consumer below feature level 9, and in one page of their list.
 pub const DEAD_MAX: u32 = 1_024;
 /// Dead letters of a consumer. Beyond that, a message that fails too often is tried again each hour.

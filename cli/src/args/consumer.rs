@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::{DELIVERIES_MAX, UNACKED_MAX};
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use crate::parse::{self, StartAt};
@@ -290,14 +291,14 @@ pub struct ConsumerPutArgs {
     pub ack_wait: Option<Duration>,
 
     /// Number of deliveries after which a message becomes a dead letter [default: 20]
-    #[arg(long, value_name = "DELIVERIES", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[arg(long, value_name = "DELIVERIES", value_parser = clap::value_parser!(u32).range(1..=i64::from(DELIVERIES_MAX)))]
     pub deliveries_max: Option<u32>,
 
     /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
     ///
     /// Failed messages that are waiting for a retry do not count towards --unacked-max. They have a separate limit:
     /// while 1,024 messages are waiting for a retry, the consumer delivers no new messages.
-    #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=1_024))]
+    #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=i64::from(UNACKED_MAX)))]
     pub unacked_max: Option<u32>,
 
     /// Delay before a failed message is delivered again; the delay doubles after each failure [default: 1s]

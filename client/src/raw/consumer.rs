@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
@@ -51,7 +52,7 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     room: RoomKey,
     /// Its name in requests.
     name: Arc<str>,
-    /// The ack wait that the last answer stated.
+    /// The ack wait that the last answer stated, and the shortest possible one until then.
     ack_wait_ms: Arc<AtomicU64>,
 }
 
@@ -319,7 +320,7 @@ impl<P: Platform> Client<P> {
 
     /// A consumer that was created before, to read with. Nothing is sent yet.
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
-        let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
+        let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
         Consumer { core: self.core.clone(), room: room.into(), name: self.consumer_name(&name).into(), ack_wait_ms }
     }
 }

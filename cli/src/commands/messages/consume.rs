@@ -13,6 +13,7 @@ use unibus_client::e2e::Refusal;
 use unibus_client::{FailedJob, FileReader, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
@@ -38,9 +39,6 @@ const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// The result of one job.
 type Handled = std::result::Result<(), JobError>;
-
-/// Messages that wait for a key from which on a consumer delivers no new ones.
-const BLOCKING: usize = 1_024;
 
 /// Runs `consume`.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
@@ -342,9 +340,11 @@ impl Work {
         if !self.tally.lock().unopened.insert((message.room_id, *sequence)) {
             return;
         }
-        if self.tally.lock().unopened.iter().filter(|(room, _)| *room == message.room_id).count() == BLOCKING {
+        if self.tally.lock().unopened.iter().filter(|(room, _)| *room == message.room_id).count()
+            == WAITING_MAX as usize
+        {
             self.out.talk(format!(
-                "warning: {BLOCKING} messages of {subject} cannot be decrypted, and the consumer delivers no new ones while \
+                "warning: {WAITING_MAX} messages of {subject} cannot be decrypted, and the consumer delivers no new ones while \
                  that many wait. For the reason and the remedy, run: unibusctl explain {subject} {sequence}"
             ));
         }

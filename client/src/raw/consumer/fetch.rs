@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tonic::{Response, Status};
-use unibus_proto::limits::DECODE_BYTES_MAX;
+use unibus_proto::limits::{ACK_WAIT_MS_MIN, DECODE_BYTES_MAX};
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
 
@@ -23,8 +23,6 @@ use crate::{Error, ErrorCode};
 const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
 /// Size of an answer on a long path of unknown rate: that time at 1 Mbit/s.
 const FIRST_BYTES: u32 = 256 << 10;
-/// The shortest ack wait of a consumer, assumed until an answer states the real one.
-pub(super) const ACK_WAIT_MS_MIN: u64 = 1_000;
 /// Renewals per ack wait: one may be late without harm.
 const RENEWALS_PER_ACK_WAIT: u64 = 3;
 

@@ -1,9 +1,9 @@
 //! The invariants of consumers.
 
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, UNACKED_MAX};
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, UNACKED_MAX, WAITING_MAX};
 use unibus_proto::row::RoomRow;
 
-use super::cursor::{Cursor, FAILURES_MAX, WAITING_MAX};
+use super::cursor::{Cursor, FAILURES_MAX};
 use super::unacked::end;
 use super::{ConsumerId, dead, due, filter, in_range};
 use crate::apply::Machine;

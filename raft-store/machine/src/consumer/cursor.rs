@@ -1,12 +1,11 @@
 //! The deliveries of one consumer: which entries it hands out next, and what a settlement does to them.
 
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX};
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, RETRY_MS_MAX, WAITING_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
 
-use super::settings::RETRY_MS_MAX;
 use super::unacked::{Unacked, end};
 use super::{dead, in_order};
 use crate::fields::invalid;
@@ -18,9 +17,6 @@ use crate::step::Step;
 pub(super) const FAILURES_MAX: usize = 128;
 /// Characters of a reason that are kept.
 pub(super) const REASON_CHARS_MAX: usize = 200;
-/// Entries that may wait for another delivery before nothing new is handed out. Each may be a run of its own
-/// in the row, which every fetch and settlement rewrites.
-pub(super) const WAITING_MAX: u32 = 1_024;
 const UNEXPLAINED: &str = "failed, and its worker gave no reason";
 
 /// A consumer's row while a command changes it.

@@ -7,12 +7,13 @@
 
 use std::ops::Range;
 
+use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::row::{ConsumerRow, DeadRow, FailureRow, RoomRow, ShelfRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
 
 use super::ConsumerId;
-use super::cursor::{Cursor, REASON_CHARS_MAX, WAITING_MAX};
+use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::unacked::end;
 use crate::key::Key;
 use crate::mutants;

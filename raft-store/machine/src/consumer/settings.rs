@@ -1,13 +1,12 @@
 //! The settings of consumers: their defaults and limits.
 
 use unibus_proto::id::{ConsumerName, Handle};
-use unibus_proto::limits::{SHARED_WITH_MAX, UNACKED_MAX};
+use unibus_proto::limits::{
+    ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, DELIVERIES_MAX, RETRY_MS_MAX, SHARED_WITH_MAX, UNACKED_MAX,
+};
 use unibus_proto::v1::{ConsumerSettings, Reject, Sharing};
 
 use crate::fields::{at_most, invalid, parse, require};
-
-/// Longest pause before another delivery: one hour.
-pub(super) const RETRY_MS_MAX: u64 = 3_600_000;
 
 /// The refusal for another key: messages that are with workers have their place by the first one.
 pub(super) fn other_key(name: &ConsumerName, known: &str, wanted: &str) -> Reject {
@@ -43,8 +42,8 @@ pub(super) fn checked(settings: ConsumerSettings) -> Result<ConsumerSettings, Re
     };
     let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings;
     Ok(ConsumerSettings {
-        ack_wait_ms: within("ack wait in ms", ack_wait_ms, 30_000, (1_000, 12 * RETRY_MS_MAX))?,
-        deliveries_max: within("deliveries at most", deliveries_max.into(), 20, (1, 1_000))? as u32,
+        ack_wait_ms: within("ack wait in ms", ack_wait_ms, 30_000, (ACK_WAIT_MS_MIN, ACK_WAIT_MS_MAX))?,
+        deliveries_max: within("deliveries at most", deliveries_max.into(), 20, (1, DELIVERIES_MAX.into()))? as u32,
         unacked_max: within("unacknowledged at most", unacked_max.into(), 256, (1, UNACKED_MAX.into()))? as u32,
         retry_ms: within("retry pause in ms", retry_ms, 1_000, (1, RETRY_MS_MAX))?,
     })

@@ -8,18 +8,16 @@ use std::str::FromStr;
 use ed25519_dalek::VerifyingKey;
 use unibus_machine::LOCAL_ACTOR;
 use unibus_proto::id::{ConsumerName, Handle};
-use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, UNACKED_MAX};
+use unibus_proto::limits::{
+    ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, CONSUMERS_PER_USER_MAX, DELIVERIES_MAX, GRANTS_PER_PRINCIPAL_MAX,
+    HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, UNACKED_MAX,
+};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
 use super::file::{Consumer, GrantedRight, Org, Room, User, entries};
 use crate::commands::rooms::room::age_words;
-
-// The nodes' limits on a consumer's settings.
-const ACK_WAIT_MS: RangeInclusive<u64> = 1_000..=12 * 3_600_000;
-const RETRY_MS: RangeInclusive<u64> = 1..=3_600_000;
-const DELIVERIES: RangeInclusive<u64> = 1..=1_000;
 
 /// An error names the place in the file, and the rule.
 type Checked = Result<(), String>;
@@ -103,9 +101,9 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
 
 fn consumer(consumer: &Consumer) -> Checked {
     let number = |number: u64| number.to_string();
-    within("ack_wait", consumer.ack_wait, ACK_WAIT_MS, age_words)?;
-    within("retry", consumer.retry, RETRY_MS, age_words)?;
-    within("deliveries_max", consumer.deliveries_max.into(), DELIVERIES, number)?;
+    within("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, age_words)?;
+    within("retry", consumer.retry, 1..=RETRY_MS_MAX, age_words)?;
+    within("deliveries_max", consumer.deliveries_max.into(), 1..=DELIVERIES_MAX.into(), number)?;
     within("unacked_max", consumer.unacked_max.into(), 1..=UNACKED_MAX.into(), number)?;
     at_most("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)
 }

@@ -3,6 +3,7 @@
 use serde_json::json;
 use unibus_client::Client;
 use unibus_proto::id::ConsumerName;
+use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::explain_delivery_response::State;
@@ -13,9 +14,6 @@ use crate::exit::Result;
 use crate::output::{Output, thousands};
 use crate::session::During;
 use crate::time::{now_ms, rfc3339};
-
-/// Messages that may wait for a retry or for their key before a consumer delivers no new ones.
-const WAITING_MAX: u32 = 1_024;
 
 /// Prints the state of a message in a consumer, and what changes it.
 pub async fn explain(
