@@ -122,6 +122,22 @@ fn omitted_settings_stay_and_an_export_undoes_later_changes() {
 }
 
 #[test]
+fn the_default_right_to_create_rooms_survives_a_round_trip() {
+    let node = Node::start();
+    let open = node.ok("export");
+    assert_eq!(apply(&node, &open, "--remove grants").out, "");
+    assert_eq!(apply(&node, "[grants]", "--remove grants").out, "", "the file names no role");
+
+    node.ok("grant add @member publish x");
+    assert_eq!(apply(&node, &open, "--remove grants").out, "- grant to @member: publish x\n");
+    node.ok("grant remove @member create '>'");
+    let restricted = node.ok("export | sed '/^.users/,/^$/d'");
+    assert_eq!(apply(&node, &open, "").out, "+ grant to @member: create >\n");
+
+    assert_eq!(apply(&Node::start(), restricted, "--remove grants").out, "- grant to @member: create >\n");
+}
+
+#[test]
 fn the_last_member_is_removed_by_an_empty_table() {
     let node = node_with_bob();
     apply(&node, "[rooms.ops.members]\nbob = 'reader'", "");

@@ -19,7 +19,13 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
     let users = client.list_users().await.during("list users")?;
     let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
     let found = client.list_grants(None).await.during("list grants")?;
-    let grants = grants_of(&found);
+    let mut grants = grants_of(&found);
+    for role in [UserRole::Admin, UserRole::Member] {
+        // A file that does not name a role must not take away the role's default right to create rooms.
+        if wanted.is_none_or(|wanted| get(&wanted.grants, &Principal::Role(role).to_string()).is_some()) {
+            add_role(client, role, &mut grants).await?;
+        }
+    }
     let rooms = client.list_rooms(None).await.during("list rooms")?;
     let is_named = |room: &v1::Room| wanted.is_some_and(|wanted| get(&wanted.rooms, &room.subject).is_some());
     let rooms = rooms.into_iter().filter(|room| !is_own(&room.subject) || is_named(room));
@@ -31,11 +37,20 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
     Ok(Org { users: Some(users), grants: Some(grants), rooms: Some(rooms) })
 }
 
-/// Adds the default grants of the admin role, which the list of all grants omits until somebody changes them.
+/// Adds the grants of the admin role, which decide whether the user may create rooms.
 pub async fn with_admin_grants(client: &Client, mut present: Org) -> Result<Org> {
-    let found = client.list_grants(Some(&Principal::Role(UserRole::Admin))).await.during("list grants")?;
-    present.grants.get_or_insert_default().extend(grants_of(&found));
+    add_role(client, UserRole::Admin, present.grants.get_or_insert_default()).await?;
     Ok(present)
+}
+
+/// Adds the table of a role, even if it is empty. The list of all grants omits a role's default grants until somebody
+/// changes them.
+async fn add_role(client: &Client, role: UserRole, grants: &mut Grants) -> Result<()> {
+    let role = Principal::Role(role);
+    let found = client.list_grants(Some(&role)).await.during("list grants")?;
+    grants.entry(role.to_string()).or_default();
+    grants.extend(grants_of(&found));
+    Ok(())
 }
 
 fn grants_of(found: &[v1::PrincipalGrants]) -> Grants {
