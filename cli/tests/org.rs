@@ -137,6 +137,90 @@ fn the_default_right_to_create_rooms_survives_a_round_trip() {
     assert_eq!(apply(&Node::start(), restricted, "--remove grants").out, "- grant to @member: create >\n");
 }
 
+const FILTERS: &str = r#"
+[consumers."jobs.>"]
+w = { from_earliest = true, ack_wait = "5m" }
+
+[consumers."jobs.*.eu"]
+w = { ack_wait = "7m", key = "host" }
+
+[rooms]
+"jobs.plain" = { encrypted = false }
+"jobs.web.eu" = { encrypted = false }
+"jobs.slow" = { encrypted = false, consumers.w.ack_wait = "1h" }
+"#;
+
+/// Applies a file after its dry run, which must change nothing and foresee the result.
+fn rehearse_and_apply(node: &Node, text: &str, flags: &str) -> Said {
+    let before = node.ok("export --all-settings");
+    let dry = apply(node, text, &format!("{flags} --dry-run"));
+    assert_eq!(node.ok("export --all-settings"), before);
+    let real = apply(node, text, flags);
+    assert_eq!((dry.code, &dry.out), (real.code, &real.out), "{text}: {dry:?} {real:?}");
+    real
+}
+
+#[test]
+fn consumers_over_filters_survive_a_round_trip() {
+    let node = Node::start();
+    let made = rehearse_and_apply(&node, FILTERS, "");
+    assert_eq!(
+        made.out,
+        "+ consumer w over jobs.>\n+ consumer w over jobs.*.eu\n+ room jobs.plain\n+ room jobs.slow\n\
+         ~ consumer w of room jobs.slow\n+ room jobs.web.eu\n",
+        "{made:?}"
+    );
+    let export = |node: &Node| node.ok("export | sed '/^.users/,/^$/d'");
+    let exported = export(&node);
+    assert_eq!(exported.matches(".consumers.w]").count(), 1, "only jobs.slow differs from its filter: {exported}");
+    assert!(exported.contains("from_earliest = true"), "{exported}");
+    for text in [FILTERS, &exported] {
+        let said = apply(&node, text, "--remove consumers");
+        assert_eq!((said.code, &*said.out), (Some(0), ""), "{said:?}");
+    }
+
+    let blank = Node::start();
+    assert_eq!(rehearse_and_apply(&blank, &exported, "").out, made.out);
+    assert_eq!(export(&blank), exported);
+
+    // One run changes the filter and puts back what overrides it.
+    let changed = exported.replace("\"5m\"", "\"6m\"");
+    assert_eq!(
+        rehearse_and_apply(&node, &changed, "").out,
+        "~ consumer w over jobs.>\n~ consumer w over jobs.*.eu\n~ consumer w of room jobs.slow\n"
+    );
+    assert_eq!(export(&node), changed);
+}
+
+#[test]
+fn a_consumer_over_a_filter_is_removed_only_when_told_and_takes_nothing_listed_with_it() {
+    let node = Node::start();
+    apply(&node, FILTERS, "");
+    node.ok("room create other.a --plaintext && u consumer put other.a w");
+    let before = node.ok("export");
+
+    for (text, flags, code, words) in [
+        ("[consumers]", "", 0, "kept: consumer w over jobs.> (--remove consumers)"),
+        ("", "--remove consumers", 0, "add the line [consumers]"),
+        ("consumers.'jobs.>'.w = {}", "--remove consumers", 3, "consumer remove 'jobs.*.eu' w"),
+        ("consumers.'jobs.*.eu'.w = {}", "--remove consumers", 3, "consumer remove 'jobs.>' w"),
+        ("consumers.'jobs.*.eu'.w.key = 'user'", "", 3, "the key cannot be changed"),
+        ("consumers.'other.>'.w.key = 'user'", "", 3, "for other.a in the cluster"),
+        ("consumers.'new.>'.w.deliveries_max = 1001", "", 2, "expected 1 to 1000"),
+        ("consumers.'new..>'.w = {}", "", 2, "consumers.\"new..>\""),
+        ("consumers.'other.>'.x = {}\nrooms.'other.a'.consumers.x.from_earliest = true", "", 2, "move the setting"),
+    ] {
+        let said = rehearse_and_apply(&node, text, flags);
+        assert!(said.code == Some(code) && said.err.contains(words), "{text}: {said:?}");
+        assert_eq!(node.ok("export"), before, "{text}");
+    }
+
+    let removed = rehearse_and_apply(&node, "[consumers]", "--remove consumers").out;
+    assert_eq!(removed, "- consumer w over jobs.>, in all its rooms\n- consumer w over jobs.*.eu, in all its rooms\n");
+    node.ok("room create jobs.later --plaintext");
+    assert_eq!(node.ok("consumer list '>' | cut -f1,2"), "other.a\tw\n");
+}
+
 #[test]
 fn the_last_member_is_removed_by_an_empty_table() {
     let node = node_with_bob();

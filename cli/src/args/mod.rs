@@ -321,7 +321,8 @@ pub enum Command {
         after_help = "Next: unibusctl apply FILE --dry-run"
     )]
     Export {
-        /// Also write the room settings that are off or unlimited, so that `apply` undoes later changes to them
+        /// Also write the room settings that are off or unlimited, and the consumers that rooms get from a filter, so
+        /// that `apply` undoes later changes to them
         #[arg(long)]
         all_settings: bool,
     },

@@ -54,7 +54,7 @@ pub enum Removal {
     Rooms,
     /// Members of rooms
     Members,
-    /// Your consumers
+    /// Your consumers, in rooms and over filters
     Consumers,
     /// Messages that a stricter retention limit in the file would delete
     Messages,

@@ -5708,6 +5708,9 @@ pub struct FilterConsumer {
     /// Other users who may work with it.
     #[prost(string, repeated, tag = "7")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// True if rooms that are older than it are read from their first message too.
+    #[prost(bool, tag = "8")]
+    pub from_earliest: bool,
 }
 /// A change of consumers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -311,6 +311,7 @@ impl<R: Rows> Machine<R> {
             paused: row.paused,
             created_ms: row.created_ms,
             shared_with: row.shared_with,
+            from_earliest: row.from_earliest,
         };
         filters(&self.rows, &names).into_iter().map(describe).collect()
     }

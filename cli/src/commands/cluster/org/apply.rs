@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use unibus_client::{Client, RoomSettings, Start};
+use unibus_client::{Client, ConsumerUpdate, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Right;
@@ -31,6 +31,16 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::Withdraw { from, filter, rights } => {
             client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
         }
+        Change::PutFilter { filter, name, consumer, is_new } => {
+            let update = ConsumerUpdate::default().settings(consumer.settings());
+            let update = update.key(&consumer.key).earliest(consumer.from_earliest);
+            // Putting it again would bring the consumer back to rooms from which it was removed.
+            match is_new {
+                true => client.put_filter_consumer(&of(filter)?, &of(name)?, update).await,
+                false => client.update_filter_consumer(&of(filter)?, &of(name)?, update).await,
+            }
+        }
+        Change::RemoveFilter { filter, name } => client.remove_filter_consumer(&of(filter)?, &of(name)?).await,
         Change::CreateRoom { subject, room } => client.create_room_with(&of(subject)?, room.settings()).await.map(drop),
         Change::UpdateRoom { subject, room, .. } => {
             let change = |known: RoomSettings| room.settings_over(known.policy);
@@ -83,6 +93,10 @@ impl fmt::Display for Change {
             Self::Revoke { user } => write!(f, "- access of user {user}"),
             Self::Grant { to, filter, rights } => write!(f, "+ grant to {to}: {} {filter}", list(rights)),
             Self::Withdraw { from, filter, rights } => write!(f, "- grant to {from}: {} {filter}", list(rights)),
+            Self::PutFilter { filter, name, is_new, .. } => {
+                write!(f, "{} consumer {name} over {filter}", if *is_new { '+' } else { '~' })
+            }
+            Self::RemoveFilter { filter, name } => write!(f, "- consumer {name} over {filter}, in all its rooms"),
             Self::CreateRoom { subject, .. } => write!(f, "+ room {subject}"),
             Self::UpdateRoom { subject, result, .. } => write!(f, "~ room {subject}: {result}"),
             Self::RemoveRoom { subject } => write!(f, "- room {subject}, with all messages"),

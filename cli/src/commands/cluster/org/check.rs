@@ -9,14 +9,15 @@ use ed25519_dalek::VerifyingKey;
 use unibus_machine::LOCAL_ACTOR;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{
-    ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, CONSUMERS_PER_USER_MAX, DELIVERIES_MAX, GRANTS_PER_PRINCIPAL_MAX,
-    HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, UNACKED_MAX,
+    ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, CONSUMERS_PER_USER_MAX, DELIVERIES_MAX, FILTERS_PER_USER_MAX,
+    GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, UNACKED_MAX,
 };
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
-use super::file::{Consumer, GrantedRight, Org, Room, User, entries};
+use super::file::{Consumer, GrantedRight, Org, Room, User, entries, get};
+use super::filters::{self, Placed};
 use crate::commands::rooms::room::age_words;
 
 /// An error names the place in the file, and the rule.
@@ -30,9 +31,15 @@ pub fn org(org: &Org) -> Checked {
     for (principal, filters) in entries(&org.grants) {
         grants(principal, filters).map_err(|why| format!("grants.{principal:?}: {why}"))?;
     }
+    for placed in filters::all(org) {
+        over_filter(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
+    }
+    at_most("consumers over filters", filters::all(org).count(), FILTERS_PER_USER_MAX)?;
     for (subject, settings) in entries(&org.rooms) {
         name::<Subject>(subject).map_err(|why| format!("rooms: {why}"))?;
-        room(settings).map_err(|why| format!("rooms.{subject:?}: {why}"))?;
+        room(settings)
+            .and_then(|()| fits_filters(org, subject, settings))
+            .map_err(|why| format!("rooms.{subject:?}: {why}"))?;
     }
     Ok(())
 }
@@ -67,6 +74,26 @@ fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -
         }
     }
     at_most("grants", filters.values().filter(|rights| !rights.is_empty()).count(), GRANTS_PER_PRINCIPAL_MAX)
+}
+
+fn over_filter(placed: Placed<'_>) -> Checked {
+    name::<SubjectFilter>(placed.filter)?;
+    name::<ConsumerName>(placed.name)?;
+    consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
+}
+
+/// Checks that a room's consumer does not ask for an earlier start than the filter that creates it.
+fn fits_filters(org: &Org, subject: &str, room: &Room) -> Checked {
+    let is_later = |given: &Placed<'_>| {
+        let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
+        wants_earliest && !given.consumer.from_earliest && filters::covers(given.filter, subject)
+    };
+    filters::all(org).find(is_later).map_or(Ok(()), |Placed { filter, name, .. }| {
+        Err(format!(
+            "consumer {name}: found `from_earliest` only here, but the filter {filter} creates this consumer and decides \
+             where it begins; move the setting to [consumers.{filter:?}.{name:?}]"
+        ))
+    })
 }
 
 fn room(room: &Room) -> Checked {

@@ -24,6 +24,9 @@ pub struct Org {
     /// Grants.
     #[serde(skip_serializing_if = "is_empty")]
     pub grants: Option<Grants>,
+    /// Consumers over filters of the user who runs the command, by filter, then by name.
+    #[serde(skip_serializing_if = "is_empty")]
+    pub consumers: Table<BTreeMap<String, Consumer>>,
     /// Rooms, by subject.
     #[serde(skip_serializing_if = "is_empty")]
     pub rooms: Table<Room>,
@@ -326,14 +329,42 @@ impl Consumer {
             retry_ms: self.retry,
         }
     }
+
+    /// The settings that are given and differ from those of `known`; `None` if there are none.
+    pub fn changes_to(&self, known: &Self) -> Option<Self> {
+        let changes = Self {
+            ack_wait: if self.ack_wait == known.ack_wait { 0 } else { self.ack_wait },
+            deliveries_max: if self.deliveries_max == known.deliveries_max { 0 } else { self.deliveries_max },
+            unacked_max: if self.unacked_max == known.unacked_max { 0 } else { self.unacked_max },
+            retry: if self.retry == known.retry { 0 } else { self.retry },
+            ..Self::default()
+        };
+        (changes != Self::default()).then_some(changes)
+    }
+
+    /// Takes over the settings that are given in `changes`.
+    pub fn update(&mut self, changes: &Self) {
+        self.ack_wait = if changes.ack_wait == 0 { self.ack_wait } else { changes.ack_wait };
+        self.deliveries_max = if changes.deliveries_max == 0 { self.deliveries_max } else { changes.deliveries_max };
+        self.unacked_max = if changes.unacked_max == 0 { self.unacked_max } else { changes.unacked_max };
+        self.retry = if changes.retry == 0 { self.retry } else { changes.retry };
+    }
+
+    fn of(settings: Option<ConsumerSettings>, key: &str, from_earliest: bool) -> Self {
+        let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings.unwrap_or_default();
+        Self { from_earliest, key: key.into(), ack_wait: ack_wait_ms, deliveries_max, unacked_max, retry: retry_ms }
+    }
 }
 
 impl From<&v1::Consumer> for Consumer {
     fn from(consumer: &v1::Consumer) -> Self {
-        let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } =
-            consumer.settings.unwrap_or_default();
-        let key = consumer.key_header.clone();
-        Self { from_earliest: false, key, ack_wait: ack_wait_ms, deliveries_max, unacked_max, retry: retry_ms }
+        Self::of(consumer.settings, &consumer.key_header, false)
+    }
+}
+
+impl From<&v1::FilterConsumer> for Consumer {
+    fn from(consumer: &v1::FilterConsumer) -> Self {
+        Self::of(consumer.settings, &consumer.key_header, consumer.from_earliest)
     }
 }
 

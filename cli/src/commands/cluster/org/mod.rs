@@ -3,6 +3,7 @@
 mod apply;
 mod check;
 mod file;
+mod filters;
 mod plan;
 mod read;
 mod rehearsal;
@@ -30,6 +31,7 @@ pub async fn export(all_settings: bool, global: &Global, out: Output) -> Result<
     let mut org = read::present(&client, None).await?;
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
+        filters::omit_given(&mut org);
     }
     if out.json {
         return out.object("org", serde_json::to_value(&org).map_err(|error| Failure::local(error.to_string()))?);

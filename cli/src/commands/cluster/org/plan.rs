@@ -6,6 +6,7 @@ use unibus_proto::id::Handle;
 
 use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
+use super::filters::{self, Placed};
 use crate::args::Removal;
 use crate::commands::rooms::room::retention_words;
 
@@ -19,6 +20,8 @@ pub enum Change {
     Revoke { user: String },
     Grant { to: String, filter: String, rights: Vec<GrantedRight> },
     Withdraw { from: String, filter: String, rights: Vec<GrantedRight> },
+    PutFilter { filter: String, name: String, consumer: Consumer, is_new: bool },
+    RemoveFilter { filter: String, name: String },
     CreateRoom { subject: String, room: Room },
     UpdateRoom { subject: String, room: Room, result: String },
     RemoveRoom { subject: String },
@@ -49,7 +52,10 @@ impl Plan {
         let mut plan = Differ { plan: Self::default(), removals: Vec::new(), removes, reinstates, me };
         plan.users(&present.users, &wanted.users);
         plan.grants(&present.grants, &wanted.grants);
-        plan.rooms(&present.rooms, &wanted.rooms);
+        // Filters come before rooms, whose tables may override the settings that a filter gives them.
+        let mut present = present.clone();
+        plan.filters(&mut present, wanted);
+        plan.rooms(&present, wanted);
         // Dependent things were added last, and go first.
         plan.plan.changes.extend(plan.removals.into_iter().rev());
         plan.plan
@@ -147,9 +153,62 @@ impl Differ<'_> {
         }
     }
 
-    fn rooms(&mut self, present: &Table<Room>, wanted: &Table<Room>) {
-        for (subject, room) in entries(wanted) {
-            match get(present, subject) {
+    /// Plans the consumers over filters, and changes `present` as putting them changes the cluster.
+    fn filters(&mut self, present: &mut Org, wanted: &Org) {
+        for placed in filters::widest_first(wanted) {
+            self.put_filter(present, placed);
+        }
+        for Placed { filter, name, .. } in filters::all(present) {
+            let is_listed = filters::find(wanted, filter, name).is_some();
+            if !is_listed && self.has_table(&wanted.consumers, Removal::Consumers, "consumers") {
+                self.remove_filter(wanted, filter, name);
+            }
+        }
+    }
+
+    fn put_filter(&mut self, present: &mut Org, Placed { filter, name, consumer }: Placed<'_>) {
+        let known = filters::find(present, filter, name);
+        let is_new = known.is_none();
+        let other_key = match known {
+            Some(known) => Some(Placed { filter, name, consumer: known }).filter(|_| known.key != consumer.key),
+            None => filters::of_name(present, name)
+                .find(|other| filters::covers(filter, other.filter) && other.consumer.key != consumer.key),
+        };
+        if let Some(other) = other_key.filter(|_| !consumer.key.is_empty()) {
+            self.plan.cannot.push(format!(
+                "consumer {name} over {filter}: found the key {:?} in the file and {:?} for {} in the cluster, but the \
+                 key cannot be changed after a consumer is created; create another consumer",
+                consumer.key, other.consumer.key, other.filter
+            ));
+            return;
+        }
+
+        // Only the settings that differ are sent, because each one replaces the value in all rooms.
+        let Some(consumer) = known.map_or_else(|| Some(consumer.clone()), |known| consumer.changes_to(known)) else {
+            return;
+        };
+        filters::put(present, Placed { filter, name, consumer: &consumer });
+        self.plan.changes.push(Change::PutFilter { filter: filter.into(), name: name.into(), consumer, is_new });
+    }
+
+    fn remove_filter(&mut self, wanted: &Org, filter: &str, name: &str) {
+        let listed = filters::of_name(wanted, name).find(|other| filters::overlap(filter, other.filter));
+        if let Some(listed) = listed.filter(|_| self.removes.contains(&Removal::Consumers)) {
+            self.plan.cannot.push(format!(
+                "consumer {name} over {filter} stays, because removing it would also delete the position of consumer \
+                 {name} in {}, which the file lists; either list both, or give up the position with: unibusctl consumer \
+                 remove '{filter}' {name}",
+                listed.filter
+            ));
+            return;
+        }
+        let change = Change::RemoveFilter { filter: filter.into(), name: name.into() };
+        self.remove(Removal::Consumers, format!("consumer {name} over {filter}"), change);
+    }
+
+    fn rooms(&mut self, present: &Org, wanted: &Org) {
+        for (subject, room) in entries(&wanted.rooms) {
+            match get(&present.rooms, subject) {
                 Some(known) => {
                     if let Err(why) = check::fits_kind(room, known.policy()) {
                         self.plan.cannot.push(format!("room {subject}: {why}, or make another room instead"));
@@ -158,18 +217,19 @@ impl Differ<'_> {
                     }
                     self.policy(subject, known, room);
                     self.members(subject, &known.members, &room.members);
-                    self.consumers(subject, &known.consumers, &room.consumers);
+                    self.consumers(subject, &known.consumers, &room.consumers, wanted);
                 }
                 None => {
                     self.plan.changes.push(Change::CreateRoom { subject: subject.clone(), room: room.clone() });
                     let creator = Some([(self.me.to_owned(), MemberRole::Admin)].into());
                     self.members(subject, &creator, &room.members);
-                    self.consumers(subject, &None, &room.consumers);
+                    let given = room.policy().persist.then(|| filters::given_to(present, subject));
+                    self.consumers(subject, &given, &room.consumers, wanted);
                 }
             }
         }
-        for (subject, _) in unlisted(present, wanted) {
-            if self.has_table(wanted, Removal::Rooms, "rooms") {
+        for (subject, _) in unlisted(&present.rooms, &wanted.rooms) {
+            if self.has_table(&wanted.rooms, Removal::Rooms, "rooms") {
                 self.remove(Removal::Rooms, format!("room {subject}"), Change::RemoveRoom { subject: subject.clone() });
             }
         }
@@ -242,7 +302,7 @@ impl Differ<'_> {
         }
     }
 
-    fn consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>) {
+    fn consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>, file: &Org) {
         for (name, consumer) in entries(wanted) {
             let present = get(known, name);
             if let Some(present) = present.filter(|present| !consumer.key.is_empty() && consumer.key != present.key) {
@@ -251,12 +311,17 @@ impl Differ<'_> {
                      the key cannot be changed after a consumer is created; create another consumer",
                     consumer.key, present.key
                 ));
-            } else if present.is_none_or(|present| differs(present, consumer)) {
-                let (subject, name, consumer) = (subject.into(), name.clone(), consumer.clone());
-                self.plan.changes.push(Change::PutConsumer { subject, name, consumer, is_new: present.is_none() });
+            } else if present.is_none_or(|present| consumer.changes_to(present).is_some()) {
+                self.plan.changes.push(Change::PutConsumer {
+                    subject: subject.into(),
+                    name: name.clone(),
+                    consumer: consumer.clone(),
+                    is_new: present.is_none(),
+                });
             }
         }
-        for (name, _) in unlisted(known, wanted) {
+        let by_filter = filters::given_to(file, subject);
+        for (name, _) in unlisted(known, wanted).filter(|(name, _)| !by_filter.contains_key(*name)) {
             if self.has_table(wanted, Removal::Consumers, &format!("rooms.{subject:?}.consumers")) {
                 let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
                 self.remove(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
@@ -284,16 +349,6 @@ fn grants_beyond(these: &Option<Grants>, those: &Option<Grants>) -> Vec<(String,
         }
     }
     beyond
-}
-
-/// True if a setting that is wanted is another one.
-fn differs(known: &Consumer, wanted: &Consumer) -> bool {
-    let (known, wanted) = (known.settings(), wanted.settings());
-    let differ = |known: u64, wanted: u64| wanted != 0 && wanted != known;
-    differ(known.ack_wait_ms, wanted.ack_wait_ms)
-        || differ(known.deliveries_max.into(), wanted.deliveries_max.into())
-        || differ(known.unacked_max.into(), wanted.unacked_max.into())
-        || differ(known.retry_ms, wanted.retry_ms)
 }
 
 #[cfg(test)]

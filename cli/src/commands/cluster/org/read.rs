@@ -1,5 +1,7 @@
 //! The present state of a cluster, in the form of the file.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_client::Client;
 use unibus_proto::principal::Principal;
@@ -7,6 +9,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, UserRole, UserStatus};
 
 use super::file::{GrantedRight, Grants, Org, Room, User, entries, get};
+use super::filters;
 use crate::commands::rooms::own_rooms::is_own;
 use crate::exit::{Failure, Result};
 use crate::session::During;
@@ -14,7 +17,8 @@ use crate::session::During;
 /// Rooms that are read at the same time.
 const READERS: usize = 16;
 
-/// Reads users, grants and rooms. With a `wanted` state only its rooms are read with their members and consumers.
+/// Reads users, grants, consumers over filters and rooms. With a `wanted` state, members and consumers are read only in the
+/// rooms that its plan depends on.
 pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
     let users = client.list_users().await.during("list users")?;
     let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
@@ -26,15 +30,30 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
             add_role(client, role, &mut grants).await?;
         }
     }
+
+    let mut consumers = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for found in client.filter_consumers().await.during("list the consumers over filters")? {
+        consumers.entry(found.filter.clone()).or_default().insert(found.name.clone(), (&found).into());
+    }
+    let mut org = Org { users: Some(users), grants: Some(grants), consumers: Some(consumers), rooms: None };
+    // A new consumer with a key is refused if one of its rooms has a consumer of that name with another key.
+    let new_with_key: Vec<_> = wanted
+        .into_iter()
+        .flat_map(filters::all)
+        .filter(|it| !it.consumer.key.is_empty() && filters::find(&org, it.filter, it.name).is_none())
+        .collect();
+
     let rooms = client.list_rooms(None).await.during("list rooms")?;
     let is_named = |room: &v1::Room| wanted.is_some_and(|wanted| get(&wanted.rooms, &room.subject).is_some());
     let rooms = rooms.into_iter().filter(|room| !is_own(&room.subject) || is_named(room));
     let read = rooms.map(|room| {
-        let is_read = wanted.is_none() || is_named(&room);
+        let is_read = wanted.is_none()
+            || is_named(&room)
+            || new_with_key.iter().any(|it| filters::covers(it.filter, &room.subject));
         async move { Ok::<_, Failure>((room.subject.clone(), room_of(client, &room, is_read).await?)) }
     });
-    let rooms = stream::iter(read).buffered(READERS).try_collect().await?;
-    Ok(Org { users: Some(users), grants: Some(grants), rooms: Some(rooms) })
+    org.rooms = Some(stream::iter(read).buffered(READERS).try_collect().await?);
+    Ok(org)
 }
 
 /// Adds the grants of the admin role, which decide whether the user may create rooms.

@@ -1,13 +1,14 @@
 //! The dry run: it makes each change in a copy of the cluster's state, and refuses those that the nodes would refuse.
 
 use unibus_machine::{AccessTarget, Standing, decide};
-use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
+use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, FILTERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::AccessRow;
 use unibus_proto::v1::{Grant, Right};
 
 use super::check::at_most;
 use super::file::{MemberRole, Org, Role, Room, User, get};
+use super::filters::{self, Placed};
 use super::plan::Change;
 
 /// The state of the cluster after the changes so far, as far as refusals depend on it.
@@ -45,6 +46,11 @@ impl<'a> Rehearsal<'a> {
                 at_most("grants", count, GRANTS_PER_PRINCIPAL_MAX)?;
                 filters.entry(filter.clone()).or_default().extend(rights);
             }
+            Change::PutFilter { filter, name, consumer, is_new } => {
+                let count = filters::all(&self.state).count() + usize::from(*is_new);
+                at_most("consumers over filters", count, FILTERS_PER_USER_MAX)?;
+                filters::put(&mut self.state, Placed { filter, name, consumer });
+            }
             Change::CreateRoom { subject, room } => {
                 room.settings().check(None).map_err(|error| error.message)?;
                 let members = Some([(self.me.to_owned(), MemberRole::Admin)].into());
@@ -69,7 +75,7 @@ impl<'a> Rehearsal<'a> {
                 consumers.insert(name.clone(), consumer.clone());
             }
             // Grants are withdrawn after all changes that need them.
-            Change::Withdraw { .. } | Change::RemoveConsumer { .. } => {}
+            Change::Withdraw { .. } | Change::RemoveFilter { .. } | Change::RemoveConsumer { .. } => {}
         }
         Ok(())
     }
