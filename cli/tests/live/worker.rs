@@ -172,6 +172,31 @@ fn a_job_without_its_key_is_neither_handled_nor_dead() {
 }
 
 #[test]
+fn a_shutdown_releases_the_jobs_that_are_on_their_way_to_the_worker() {
+    let node = node_with_jobs(&[], "--ack-wait 1h");
+    block_on(async {
+        let bus = connect(&node).await;
+        let publisher = bus.publisher("ops.jobs").await.unwrap();
+        for rooms in ["ops.jobs", "ops.>"].repeat(10) {
+            // A job wakes the waiting fetch at the moment when its publisher gets the answer.
+            let stop = Arc::new(SetOnce::new());
+            let stopped = stop.clone();
+            let worker = bus.worker(rooms, "w").shutdown_on(async move { *stopped.wait().await });
+            let publish = async {
+                sleep(Duration::from_millis(100)).await;
+                publisher.send("job").await.unwrap();
+                stop.set(()).unwrap();
+            };
+            let (end, ()) = tokio::join!(worker.run(|_| async { Ok(()) }), publish);
+
+            assert_eq!(end.unwrap(), WorkerEnd::Shutdown);
+            bus.worker("ops.jobs", "w").until_empty().run(|_| async { Ok(()) }).await.unwrap();
+            assert_eq!(state(&bus).await.unacked, 0, "no job stays with the stopped worker of {rooms}");
+        }
+    });
+}
+
+#[test]
 fn a_cancelled_fetch_costs_no_delivery() {
     let node = node_with_jobs(&[], "--ack-wait 1h");
     block_on(async {

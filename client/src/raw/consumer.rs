@@ -3,6 +3,7 @@
 
 mod fetch;
 mod filter;
+mod open_fetch;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -17,6 +18,7 @@ use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 pub use self::filter::ConsumerUpdate;
+pub(crate) use self::open_fetch::OpenFetch;
 use crate::raw::subscribe::{Received, Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
@@ -331,9 +333,16 @@ impl<P: Platform> Consumer<P> {
     /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
     /// that is lost never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.fetch_with_id(self.new_fetch_id(), count_max, wait).await
+    }
+
+    fn new_fetch_id(&self) -> u64 {
+        u64::from_le_bytes(random(&self.core.platform))
+    }
+
+    async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let platform = &self.core.platform;
         let ends = platform.now() + wait;
-        let fetch_id = u64::from_le_bytes(random(platform));
         loop {
             let left = ends.saturating_sub(platform.now());
             // An older node is silent while it waits.

@@ -35,12 +35,14 @@ enum Step {
     Handled(Lease, Result<(), JobError>),
     /// The number of jobs that a call was about, and its result.
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
+    /// The messages of a cancelled fetch have gone back to the consumer.
+    Recovered,
 }
 
 struct Run {
     settings: Worker,
     source: Arc<Source>,
-    /// The fetch that waits for messages. Shutdown drops it, but lets all `steps` finish.
+    /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
     fetch: Option<BoxFuture<'static, Result<Sealed, Error>>>,
     steps: FuturesUnordered<BoxFuture<'static, Step>>,
     is_opening: bool,
@@ -151,6 +153,7 @@ impl Run {
                 Step::Opened(deliveries) => self.on_opened(deliveries),
                 Step::Handled(lease, result) => self.on_handled(lease, result),
                 Step::Settled(count, events) => self.on_settled(count, events),
+                Step::Recovered => {}
             },
             () = &mut self.settings.shutdown, if !self.is_draining => self.drain(),
             Some(()) = OptionFuture::from(timer) => {}
@@ -161,7 +164,10 @@ impl Run {
     fn drain(&mut self) {
         self.is_draining = true;
         self.source.wait_out_outages(false);
-        self.fetch = None;
+        if self.fetch.take().is_some() {
+            let released = self.source.clone().release_cancelled();
+            self.steps.push(released.map(|()| Step::Recovered).boxed());
+        }
     }
 
     fn fail(&mut self, error: Error) {

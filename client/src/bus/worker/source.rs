@@ -16,7 +16,9 @@ use super::lease::{self, Lease};
 use super::{Job, JobOutcome, Worker, consumer_name};
 use crate::bus::invalid;
 use crate::e2e::{Opener, Refusal};
+use crate::raw::consumer::OpenFetch;
 use crate::raw::rooms_consumer::is_gone;
+use crate::transport::platform::timeout;
 use crate::{
     Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Received, RoomKey, RoomsConsumer, TokioPlatform,
 };
@@ -27,6 +29,9 @@ pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Delay before a message that cannot be decrypted is delivered again. Its key may have arrived by then.
 const MISSING_KEY_DELAY: Duration = Duration::from_secs(30);
+/// Longest time for which a worker that shuts down looks for the messages of its cancelled fetch: several round trips of a
+/// distant client, and a short delay of the shutdown during an outage.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Decrypted jobs that a worker remembers: more than a consumer lets it hold.
 const READABLE_MAX: usize = 4_096;
 
@@ -37,6 +42,7 @@ pub(super) struct Source {
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
     consumers: Consumers,
+    open_fetch: Arc<OpenFetch<TokioPlatform>>,
     opener: Mutex<Opener>,
     /// Set once the device is ready to receive keys.
     expects_keys: OnceCell<()>,
@@ -79,9 +85,11 @@ impl Source {
         let filter: SubjectFilter =
             worker.rooms.parse().map_err(|why| invalid(&format!("filter {:?}", worker.rooms), why))?;
         let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
+        let rooms = client.consumer_of_rooms(&filter, name.clone());
+        let open_fetch = rooms.open_fetch.clone();
         let consumers = match room {
             Some(room) => Consumers::OfRoom(client.consumer(room, name.clone())),
-            None => Consumers::OfFilter(Box::new(Mutex::new(client.consumer_of_rooms(&filter, name.clone())))),
+            None => Consumers::OfFilter(Box::new(Mutex::new(rooms))),
         };
         Ok(Arc::new(Self {
             client,
@@ -89,6 +97,7 @@ impl Source {
             name,
             job_timeout: worker.job_timeout,
             consumers,
+            open_fetch,
             opener: Mutex::new(Opener::new(worker.bus.keys())),
             expects_keys: OnceCell::new(),
             waits_out_outages: AtomicBool::new(false),
@@ -151,13 +160,27 @@ impl Source {
 
         let fetch = || async {
             match &self.consumers {
-                Consumers::OfRoom(consumer) => Ok(Some((consumer.clone(), consumer.fetch(count_max, wait).await?))),
+                Consumers::OfRoom(consumer) => {
+                    Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, count_max, wait).await?)))
+                }
                 Consumers::OfFilter(rooms) => rooms.lock().await.fetch(count_max, wait).await,
             }
         };
         let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
         let leases = lease::begin(&self, &fetched, consumer.renewal_interval());
         Ok(fetched.into_iter().zip(leases).collect())
+    }
+
+    /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
+    /// the consumer's ack wait.
+    pub(super) async fn release_cancelled(self: Arc<Self>) {
+        let Some(Ok(fetched)) = timeout(self.platform(), RECOVERY_TIMEOUT, self.open_fetch.recover()).await else {
+            return;
+        };
+        let Some(first) = fetched.first() else { return };
+        let consumer = self.client.consumer(first.message.room_id, self.name.clone());
+        let sequences: Vec<_> = fetched.iter().map(|fetched| fetched.message.sequence).collect();
+        drop(consumer.release(sequences).await);
     }
 
     /// Decrypts fetched messages and defers those that cannot be decrypted. After an error, all of them are released,

@@ -4,12 +4,14 @@
 mod polling;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
 use self::polling::Polling;
+use crate::raw::consumer::OpenFetch;
 use crate::transport::platform::Platform;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
 
@@ -24,6 +26,7 @@ pub struct RoomsConsumer<P: Platform = TokioPlatform> {
     filter: SubjectFilter,
     name: ConsumerName,
     way: Way<P>,
+    pub(crate) open_fetch: Arc<OpenFetch<P>>,
 }
 
 enum Way<P: Platform> {
@@ -40,7 +43,13 @@ impl<P: Platform> Client<P> {
     /// A consumer over a filter, to read with. Nothing is sent yet. If only single rooms have a consumer of this name, the
     /// first fetch [extends it to the filter](Self::put_filter_consumer), with the settings of the oldest one.
     pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
-        RoomsConsumer { client: self.clone(), filter: filter.clone(), name, way: Way::Unknown }
+        RoomsConsumer {
+            client: self.clone(),
+            filter: filter.clone(),
+            name,
+            way: Way::Unknown,
+            open_fetch: Arc::default(),
+        }
     }
 }
 
@@ -54,7 +63,7 @@ impl<P: Platform> RoomsConsumer<P> {
         count_max: u32,
         wait: Duration,
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
-        let Self { client, filter, name, way } = self;
+        let Self { client, filter, name, way, open_fetch } = self;
         let platform = &client.core.platform;
         let ends = platform.now() + wait;
         let mut misses = 0;
@@ -71,7 +80,7 @@ impl<P: Platform> RoomsConsumer<P> {
                     continue;
                 }
             };
-            if let Some(found) = take(client, name, rooms, count_max).await? {
+            if let Some(found) = take(client, name, open_fetch, rooms, count_max).await? {
                 return Ok(Some(found));
             }
 
@@ -96,13 +105,14 @@ impl<P: Platform> RoomsConsumer<P> {
 async fn take<P: Platform>(
     client: &Client<P>,
     name: &ConsumerName,
+    open_fetch: &OpenFetch<P>,
     rooms: &mut VecDeque<RoomId>,
     count_max: u32,
 ) -> Result<Found<P>, Error> {
     let mut failed = None;
     while let Some(room) = rooms.pop_front() {
         let consumer = client.consumer(room, name.clone());
-        match consumer.fetch(count_max, Duration::ZERO).await {
+        match open_fetch.fetch(&consumer, count_max, Duration::ZERO).await {
             Ok(found) if found.is_empty() => {}
             Ok(found) => return Ok(Some((consumer, found))),
             Err(error) if is_gone(&error) => {}

@@ -1,0 +1,42 @@
+//! Fetches that are cancelled before their answer arrives. The node may have handed out messages already, which nobody
+//! would get until their ack wait is over.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::{Consumer, Fetched};
+use crate::Error;
+use crate::transport::platform::Platform;
+
+/// Remembers the consumer and the id of a fetch until the fetch returns.
+pub(crate) struct OpenFetch<P: Platform>(Mutex<Option<(Consumer<P>, u64)>>);
+
+impl<P: Platform> Default for OpenFetch<P> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<P: Platform> OpenFetch<P> {
+    /// Like [`Consumer::fetch`]. If the future is dropped, [`recover`](Self::recover) finds its messages.
+    pub(crate) async fn fetch(
+        &self,
+        consumer: &Consumer<P>,
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Vec<Fetched>, Error> {
+        let fetch_id = consumer.new_fetch_id();
+        *self.0.lock() = Some((consumer.clone(), fetch_id));
+        let fetched = consumer.fetch_with_id(fetch_id, count_max, wait).await;
+        *self.0.lock() = None;
+        fetched
+    }
+
+    /// Repeats the last fetch if it was cancelled, and returns the messages that it holds. If it holds none, the repetition
+    /// may take one new message.
+    pub(crate) async fn recover(&self) -> Result<Vec<Fetched>, Error> {
+        let Some((consumer, fetch_id)) = self.0.lock().take() else { return Ok(Vec::new()) };
+        consumer.fetch_with_id(fetch_id, 1, Duration::ZERO).await
+    }
+}
