@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use unibus_client::{Job, JobError, Start};
-use unibus_proto::id::ConsumerName;
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
@@ -109,9 +109,10 @@ impl Forward {
     pub async fn run(self, gate: Arc<Gate>, out: Output) {
         let forward = Arc::new(self);
         let mut is_told = false;
+        let mut first_room = None;
         loop {
             let begun = Instant::now();
-            let ended = forward.deliver(&gate, out).await;
+            let ended = forward.deliver(&gate, &mut first_room, out).await;
             if gate.stop.is_wanted() {
                 return;
             }
@@ -128,17 +129,17 @@ impl Forward {
         }
     }
 
-    async fn deliver(self: &Arc<Self>, gate: &Gate, out: Output) -> Result<()> {
+    /// Posts the messages of the room that has the subject now. `first_room` is the one that had it at the first call.
+    async fn deliver(self: &Arc<Self>, gate: &Gate, first_room: &mut Option<RoomId>, out: Output) -> Result<()> {
         let name = self.consumer().map_err(Failure::local)?;
         let step = format!("forward {:?} from {}", self.name, self.room);
         let prepare = async {
             let room = gate.rooms.get(&self.room).await?;
-            // An existing consumer continues from its position; a new one begins with new messages.
+            // An existing consumer continues from its position. A new one begins with new messages, and in a room that
+            // was created again all messages are new.
+            let start = if *first_room.get_or_insert(room.id) == room.id { Start::Latest } else { Start::Earliest };
             let settings = ConsumerSettings::default();
-            room.bus
-                .change_consumer(room.id, name.as_str(), settings, Some(Start::Latest), false)
-                .await
-                .during(&step)?;
+            room.bus.change_consumer(room.id, name.as_str(), settings, Some(start), false).await.during(&step)?;
             Ok::<_, Failure>(room)
         };
         // Nothing needs draining yet, so an unreachable cluster must not delay the end of the gate.
@@ -162,7 +163,8 @@ impl Forward {
     async fn post(self: Arc<Self>, poster: Arc<Poster>, job: Job, out: Output) -> std::result::Result<(), JobError> {
         let Job { message, deliveries, .. } = job;
         let (body, kind) = self.format.render(&describe(&message, None), &message.body);
-        let id = format!("{}/{}", self.room, message.sequence);
+        // Sequences repeat in a room that is created again, and after a restore. Standard Webhooks forbids dots.
+        let id = format!("{}_{}_{}", message.room_id, message.sequence, message.time_ms);
         let seconds = (now_ms() / 1_000).to_string();
         let mut headers = vec![
             ("content-type", kind.to_owned()),
@@ -175,7 +177,9 @@ impl Forward {
             headers.push(("webhook-signature", format!("v1,{}", BASE64.encode(signature))));
         }
         poster.post(&headers, body).await.map_err(|why| {
-            out.hint(format!("forward {:?}: delivery of {id} failed on attempt {deliveries}: {why}", self.name));
+            let Self { name, room, .. } = &*self;
+            let sequence = message.sequence;
+            out.hint(format!("forward {name:?}: delivery of {room}/{sequence} failed on attempt {deliveries}: {why}"));
             // The details may name the receiver, which the nodes need not know.
             JobError::retry("the receiver did not accept the message")
         })

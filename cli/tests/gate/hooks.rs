@@ -103,6 +103,30 @@ fn receiver(statuses: &'static [u16]) -> (String, mpsc::Receiver<(String, Vec<u8
     (url, posts)
 }
 
+/// The value of a header in the head of a request.
+fn field(head: &str, name: &str) -> String {
+    let line = head.lines().find_map(|line| line.strip_prefix(&format!("{name}: ")).map(str::to_owned));
+    line.unwrap_or_else(|| panic!("{name}: {head}"))
+}
+
+#[test]
+fn a_room_that_is_created_again_is_posted_from_its_first_message_with_other_ids() {
+    let node = Node::start();
+    node.ok("room create ops.alerts --plaintext");
+    let (url, posts) = receiver(&[]);
+    let _gate =
+        Gate::start(&node, &format!("[[forward]]\nname = 'a'\nroom = 'ops.alerts'\nurl = '{url}'\nformat = 'body'"));
+    until("its consumer is there", || node.ok("consumer list ops.alerts").contains("gate-a").then_some(()));
+    node.ok("pub ops.alerts old");
+    let (old, _) = posts.recv_timeout(crate::node::PATIENCE).unwrap();
+
+    node.ok("room remove ops.alerts --yes && u room create ops.alerts --plaintext && u pub ops.alerts new");
+
+    let (new, body) = posts.recv_timeout(crate::node::PATIENCE).unwrap();
+    assert_eq!(body, b"new");
+    assert_ne!(field(&new, "webhook-id"), field(&old, "webhook-id"));
+}
+
 #[test]
 fn messages_are_posted_until_they_are_taken() {
     let node = Node::start();
@@ -117,10 +141,6 @@ fn messages_are_posted_until_they_are_taken() {
     gate.post("/rooms/ops.alerts", "disk <!channel>").json(200);
     let (first, _) = posts.recv_timeout(crate::node::PATIENCE).unwrap();
     let (head, body) = posts.recv_timeout(crate::node::PATIENCE).unwrap();
-    let field = |head: &str, name: &str| {
-        let line = head.lines().find_map(|line| line.strip_prefix(&format!("{name}: ")).map(str::to_owned));
-        line.unwrap_or_else(|| panic!("{name}: {head}"))
-    };
     assert_eq!(field(&first, "webhook-id"), field(&head, "webhook-id"), "the same message again");
     assert!(head.starts_with("POST /chat HTTP/1.1\r\n"), "{head}");
     let posted: Value = serde_json::from_slice(&body).unwrap();
