@@ -221,3 +221,21 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
     let said = dev.fails("unibusctl backup create backups", &[0]);
     assert!(said.contains("older backups need this damaged file"), "{said}");
 }
+
+#[test]
+fn the_dry_run_of_a_restore_finds_a_flipped_byte_in_a_segment() {
+    let dev = Dev::start();
+    dev.ok("unibusctl room create c.plain --plaintext && unibusctl pub c.plain needle");
+    dev.ok("unibusctl backup create backups && unibus-node restore backups --dry-run");
+    let segment = dev.ok("grep -l needle backups/files/*");
+    let segment = segment.trim();
+
+    let path = dev.home.path().join(segment);
+    let mut bytes = fs::read(&path).unwrap();
+    let body = bytes.windows(6).position(|found| found == b"needle").unwrap();
+    bytes[body] ^= 1;
+    fs::write(&path, bytes).unwrap();
+
+    let said = dev.fails("unibus-node restore backups --dry-run", &[1]);
+    assert!(said.contains(segment) && said.contains("found altered bytes"), "{said}");
+}

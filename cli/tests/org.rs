@@ -273,8 +273,13 @@ fn the_dry_run_and_the_real_run_agree() {
 #[test]
 fn the_file_is_read_however_it_was_saved() {
     let node = Node::start();
-    for (form, bytes) in forms::of_quoted("[rooms.\"ops.log\"]\nretain_age = \"7d\"\n") {
+    let text = "[rooms.\"ops.log\"]\nretain_age = \"7d\"\n";
+    let no_break = ("with no-break spaces", text.replace(' ', "\u{a0}").into());
+    for (form, bytes) in forms::of_quoted(text).into_iter().chain([no_break]) {
         let said = apply(&node, bytes, "--dry-run");
         assert_eq!(said.out, "+ room ops.log\n", "{form}: {}", said.err);
     }
+
+    let said = apply(&node, [text.as_bytes(), b"# B\xfcro\n"].concat(), "--dry-run");
+    assert!(said.code == Some(1) && said.err.contains("line 3 is not UTF-8"), "{said:?}");
 }

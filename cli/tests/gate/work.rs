@@ -45,6 +45,29 @@ fn workers_questions_and_files() {
     assert!(paths > 5);
 }
 
+#[test]
+fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
+    let node = Node::start();
+    node.ok("room create ops.jobs --forward-secret");
+    node.ok("consumer put ops.jobs w --from earliest");
+    node.ok("pub ops.jobs secret");
+    // The only copy of the message's key is in this key store.
+    std::fs::remove_dir_all(node.path().join("share/unibus/keys")).unwrap();
+    let gate = Gate::start(&node, "");
+    let consumer = "/rooms/ops.jobs/consumers/w";
+    assert_eq!(gate.post(&format!("{consumer}/fetch"), "").json(200)["messages"], serde_json::json!([]));
+
+    for outcome in ["done", "failed"] {
+        let refused = gate.post(&format!("{consumer}/settle"), &format!("{{\"{outcome}\":[1]}}"));
+        assert_eq!(refused.code(403), "FORBIDDEN");
+        assert!(refused.body.contains("sequence number 1 in room ops.jobs"), "{refused:?}");
+    }
+
+    let list: serde_json::Value = serde_json::from_str(&node.ok("consumer list ops.jobs --json")).unwrap();
+    let state = &list["consumers"][0];
+    assert_eq!((&state["waiting"], &state["dead"]), (&1.into(), &0.into()), "{state}");
+}
+
 fn unchunked(body: &str) -> String {
     let (mut text, mut rest) = (String::new(), body);
     while let Some((length, more)) = rest.split_once("\r\n") {
