@@ -3,12 +3,14 @@
 
 mod fetch;
 mod filter;
+mod open_fetch;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
@@ -16,6 +18,7 @@ use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 pub use self::filter::ConsumerUpdate;
+pub(crate) use self::open_fetch::OpenFetch;
 use crate::raw::subscribe::{Received, Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
@@ -51,7 +54,7 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     room: RoomKey,
     /// Its name in requests.
     name: Arc<str>,
-    /// The ack wait that the last answer stated.
+    /// The ack wait that the last answer stated, and the shortest possible one until then.
     ack_wait_ms: Arc<AtomicU64>,
 }
 
@@ -319,7 +322,7 @@ impl<P: Platform> Client<P> {
 
     /// A consumer that was created before, to read with. Nothing is sent yet.
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
-        let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
+        let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
         Consumer { core: self.core.clone(), room: room.into(), name: self.consumer_name(&name).into(), ack_wait_ms }
     }
 }
@@ -330,9 +333,16 @@ impl<P: Platform> Consumer<P> {
     /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
     /// that is lost never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.fetch_with_id(self.new_fetch_id(), count_max, wait).await
+    }
+
+    fn new_fetch_id(&self) -> u64 {
+        u64::from_le_bytes(random(&self.core.platform))
+    }
+
+    async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let platform = &self.core.platform;
         let ends = platform.now() + wait;
-        let fetch_id = u64::from_le_bytes(random(platform));
         loop {
             let left = ends.saturating_sub(platform.now());
             // An older node is silent while it waits.

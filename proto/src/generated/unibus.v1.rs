@@ -5883,7 +5883,8 @@ pub struct Consumer {
     /// Subject of the room.
     #[prost(string, tag = "13")]
     pub subject: ::prost::alloc::string::String,
-    /// Entries of the room from `next_sequence` on, which were never delivered.
+    /// The backlog: messages from `next_sequence` on that the consumer will deliver. Roster events, parts of blobs and
+    /// expired messages do not count, except for parts and messages that were stored below feature level 9.
     #[prost(uint64, tag = "14")]
     pub undelivered: u64,
     /// True while nothing is delivered.
@@ -6222,6 +6223,9 @@ pub struct FilterConsumer {
     /// Other users who may work with it.
     #[prost(string, repeated, tag = "7")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// True if rooms that are older than it are read from their first message too.
+    #[prost(bool, tag = "8")]
+    pub from_earliest: bool,
 }
 /// A change of consumers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -48,6 +48,7 @@
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
 //! | `deletion/` | erasing messages, and removing deleted bytes from the segments |
+//! | `backlog/` | counting the entries that consumers deliver |
 //! | `e2e/` | the keys that nodes keep for encrypted rooms |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
@@ -55,6 +56,7 @@
 //! before it proposes.
 
 mod apply;
+mod backlog;
 mod batch;
 mod consumer;
 mod deletion;
@@ -74,6 +76,7 @@ mod step;
 mod views;
 
 pub use apply::Machine;
+pub use backlog::is_search;
 pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};

@@ -54,6 +54,8 @@
 //! | 52 | WorkDue: handle, 0, name, 0, time, room id | empty: the room has work for the consumer from then on | shard |
 //! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
 //! | 54 | Erasing: room id, sequence | `ErasingRow`: an erased message that waits for its wipe | shard |
+//! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
+//! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -165,6 +167,10 @@ pub enum Key<'a> {
     LeftOut(RoomId, &'a str, &'a str),
     /// An erased message whose content may still be in its segment.
     Erasing(RoomId, u64),
+    /// A page of the entries that consumers skip.
+    SkipPage(RoomId, u64),
+    /// The messages of a page that have a time to live, by the time at which the first one expires.
+    Expiring(u64, RoomId, u64),
 }
 
 /// The first byte of each kind of key.
@@ -221,6 +227,8 @@ pub mod ordinal {
     pub const WORK_DUE: u8 = 52;
     pub const LEFT_OUT: u8 = 53;
     pub const ERASING: u8 = 54;
+    pub const SKIP_PAGE: u8 = 60;
+    pub const EXPIRING: u8 = 61;
 }
 
 impl<'a> Key<'a> {
@@ -278,6 +286,8 @@ impl<'a> Key<'a> {
             Self::WorkDue(..) => ordinal::WORK_DUE,
             Self::LeftOut(..) => ordinal::LEFT_OUT,
             Self::Erasing(..) => ordinal::ERASING,
+            Self::SkipPage(..) => ordinal::SKIP_PAGE,
+            Self::Expiring(..) => ordinal::EXPIRING,
         }
     }
 
@@ -338,6 +348,8 @@ impl<'a> Key<'a> {
             Self::WorkDue(user, name, at, room) => {
                 [head, user.as_bytes(), &[0], name.as_bytes(), &[0], &number(at), &room.0].concat()
             }
+            Self::SkipPage(room, page) => [head, &room.0, &number(page)].concat(),
+            Self::Expiring(at, room, page) => [head, &number(at), &room.0, &number(page)].concat(),
             Self::Keyring(room, keyring) => [head, &room.0, &keyring].concat(),
             Self::Wrap(room, keyring, reader, giver) => [head, &room.0, &keyring, &reader.0, &giver.0].concat(),
             Self::Ticket(room, keyring, session) => [head, &room.0, &keyring, &session].concat(),
@@ -408,6 +420,8 @@ impl<'a> Key<'a> {
             ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
             ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
             ordinal::ERASING => Self::Erasing(RoomId(rest.array()?), rest.number()?),
+            ordinal::SKIP_PAGE => Self::SkipPage(RoomId(rest.array()?), rest.number()?),
+            ordinal::EXPIRING => Self::Expiring(rest.number()?, RoomId(rest.array()?), rest.number()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)

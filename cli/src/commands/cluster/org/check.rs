@@ -8,18 +8,17 @@ use std::str::FromStr;
 use ed25519_dalek::VerifyingKey;
 use unibus_machine::LOCAL_ACTOR;
 use unibus_proto::id::{ConsumerName, Handle};
-use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, UNACKED_MAX};
+use unibus_proto::limits::{
+    ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, CONSUMERS_PER_USER_MAX, DELIVERIES_MAX, FILTERS_PER_USER_MAX,
+    GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, UNACKED_MAX,
+};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
-use super::file::{Consumer, GrantedRight, Org, Room, User, entries};
+use super::file::{Consumer, GrantedRight, Org, Room, User, entries, get};
+use super::filters::{self, Placed};
 use crate::commands::rooms::room::age_words;
-
-// The nodes' limits on a consumer's settings.
-const ACK_WAIT_MS: RangeInclusive<u64> = 1_000..=12 * 3_600_000;
-const RETRY_MS: RangeInclusive<u64> = 1..=3_600_000;
-const DELIVERIES: RangeInclusive<u64> = 1..=1_000;
 
 /// An error names the place in the file, and the rule.
 type Checked = Result<(), String>;
@@ -32,9 +31,15 @@ pub fn org(org: &Org) -> Checked {
     for (principal, filters) in entries(&org.grants) {
         grants(principal, filters).map_err(|why| format!("grants.{principal:?}: {why}"))?;
     }
+    for placed in filters::all(org) {
+        over_filter(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
+    }
+    at_most("consumers over filters", filters::all(org).count(), FILTERS_PER_USER_MAX)?;
     for (subject, settings) in entries(&org.rooms) {
         name::<Subject>(subject).map_err(|why| format!("rooms: {why}"))?;
-        room(settings).map_err(|why| format!("rooms.{subject:?}: {why}"))?;
+        room(settings)
+            .and_then(|()| fits_filters(org, subject, settings))
+            .map_err(|why| format!("rooms.{subject:?}: {why}"))?;
     }
     Ok(())
 }
@@ -71,6 +76,26 @@ fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -
     at_most("grants", filters.values().filter(|rights| !rights.is_empty()).count(), GRANTS_PER_PRINCIPAL_MAX)
 }
 
+fn over_filter(placed: Placed<'_>) -> Checked {
+    name::<SubjectFilter>(placed.filter)?;
+    name::<ConsumerName>(placed.name)?;
+    consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
+}
+
+/// Checks that a room's consumer does not ask for an earlier start than the filter that creates it.
+fn fits_filters(org: &Org, subject: &str, room: &Room) -> Checked {
+    let is_later = |given: &Placed<'_>| {
+        let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
+        wants_earliest && !given.consumer.from_earliest && filters::covers(given.filter, subject)
+    };
+    filters::all(org).find(is_later).map_or(Ok(()), |Placed { filter, name, .. }| {
+        Err(format!(
+            "consumer {name}: found `from_earliest` only here, but the filter {filter} creates this consumer and decides \
+             where it begins; move the setting to [consumers.{filter:?}.{name:?}]"
+        ))
+    })
+}
+
 fn room(room: &Room) -> Checked {
     for (user, _) in entries(&room.members) {
         name::<Handle>(user)?;
@@ -103,9 +128,9 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
 
 fn consumer(consumer: &Consumer) -> Checked {
     let number = |number: u64| number.to_string();
-    within("ack_wait", consumer.ack_wait, ACK_WAIT_MS, age_words)?;
-    within("retry", consumer.retry, RETRY_MS, age_words)?;
-    within("deliveries_max", consumer.deliveries_max.into(), DELIVERIES, number)?;
+    within("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, age_words)?;
+    within("retry", consumer.retry, 1..=RETRY_MS_MAX, age_words)?;
+    within("deliveries_max", consumer.deliveries_max.into(), 1..=DELIVERIES_MAX.into(), number)?;
     within("unacked_max", consumer.unacked_max.into(), 1..=UNACKED_MAX.into(), number)?;
     at_most("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)
 }

@@ -57,6 +57,8 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::WorkDue("alice", "billing", 5, ROOM), 52),
         (Key::LeftOut(ROOM, "alice", "billing"), 53),
         (Key::Erasing(ROOM, 9), 54),
+        (Key::SkipPage(ROOM, 2), 60),
+        (Key::Expiring(5, ROOM, 2), 61),
     ]
 }
 
