@@ -23,7 +23,7 @@ fn an_erased_message_is_gone_for_readers_workers_and_disks() {
     assert_eq!([dev.read("chat"), dev.read("team")], ["before\nafter\n"; 2]);
     dev.ok("unibusctl room erase chat 2 --yes --wait");
     assert_eq!(files_with(&dev, "dev", "hunter2"), "");
-    assert_eq!(dev.ok("unibusctl consumer list chat --json | grep -o '\"undelivered\": *[0-9]*' | tr -cd 0-9"), "2");
+    assert_eq!(dev.ok("unibusctl consumer list chat --json | grep -o '\"backlog\": *[0-9]*' | tr -cd 0-9"), "2");
     for room in ["chat", "team"] {
         assert_eq!(dev.read(room), "before\nafter\n");
         assert_eq!(dev.ok(&format!("unibusctl consume {room} work --until-empty --lines")), "before\nafter\n");

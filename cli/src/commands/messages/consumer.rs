@@ -329,10 +329,7 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
                  again, including acknowledged ones"
             ));
         }
-        out.hint(format!(
-            "to undo this, run: unibusctl consumer reset {subject} {name} --to {undo_to}{}",
-            owner_flag(client)
-        ));
+        out.hint(format!("back: unibusctl consumer reset {subject} {name} --to {undo_to}{}", owner_flag(client)));
     }
     Ok(())
 }
@@ -368,7 +365,7 @@ async fn pause(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, paus
     }
     let rooms = if rooms.as_subject().is_some() { rooms.to_string() } else { format!("'{rooms}'") };
     out.hint(format!(
-        "the consumer has {} left to deliver\nto undo this, run: unibusctl consumer {back} {rooms} {name}{}",
+        "the consumer has {} left to deliver\nback: unibusctl consumer {back} {rooms} {name}{}",
         count(left, "message"),
         owner_flag(client)
     ));
