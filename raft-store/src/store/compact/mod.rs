@@ -118,6 +118,7 @@ impl<E: Env> Compactor<E> {
 
     /// Rewrites each file that has bytes which a wipe must remove, and records that the wipe is done.
     async fn wipe(&mut self, wipes: Wipes) -> Result<(), Interrupted> {
+        let mut rewrites = self.group.view(|machine| machine.group_row().rewrites);
         let mut files = self.files().await?;
         let surveyed = files.last().map_or(0, |file| last_segment(file.id) + 1);
         let unsealed = self.group.view(|machine| machine.segment_files(surveyed, 1));
@@ -134,7 +135,12 @@ impl<E: Env> Compactor<E> {
         while let Some(at) = files.iter().position(|file| todo.contains(&file.id)) {
             let chosen = choice::widen(&files, at..at + 1, self.segment_bytes);
             todo.extend(self.rewrite(&files[chosen]).await?);
+            rewrites += 1;
             files = self.files().await?;
+        }
+        // A rewrite that was proposed before the wipe, and committed late, may have carried deleted bytes to a new file.
+        if self.group.view(|machine| machine.group_row().rewrites) != rewrites {
+            return Ok(());
         }
         self.propose(Command::WipeDone(WipeDone { number: wipes.asked })).await
     }
