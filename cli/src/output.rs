@@ -75,6 +75,17 @@ impl Output {
         }
     }
 
+    /// Prints the news that a restore of the cluster has lost entries of a room.
+    pub fn warn_of_cut(&self, cut: &impl std::fmt::Display) {
+        if self.json {
+            self.talk(
+                serde_json::json!({ "schema": "unibus.cli.v1.history_cut", "message": cut.to_string() }).to_string(),
+            );
+        } else {
+            self.talk(format!("warning: {cut}"));
+        }
+    }
+
     /// Prints a failure, as the last message.
     pub fn failure(&self, failure: &Failure) {
         if failure.silent {

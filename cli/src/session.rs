@@ -92,8 +92,19 @@ impl Session {
         let session = Self::prepare(global)?;
         let events = session.client.events();
         tokio::spawn(tell(session.client.clone(), events, out, global.verbose));
+        warn_of_cuts(&session.client, out);
         Ok(session)
     }
+}
+
+/// Prints a warning for each encrypted room that this device uses for the first time since a restore of the cluster.
+pub fn warn_of_cuts(client: &Client, out: Output) {
+    let mut cuts = client.history_cuts();
+    tokio::spawn(async move {
+        while let Some(cut) = cuts.recv().await {
+            out.warn_of_cut(&cut);
+        }
+    });
 }
 
 /// The credentials that a [`Session`] has loaded.

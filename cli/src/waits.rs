@@ -11,7 +11,7 @@ use unibus_client::{Client, ClientEvent, Error};
 use crate::args::Global;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
-use crate::session::{Session, failover};
+use crate::session::{Session, failover, warn_of_cuts};
 
 /// Retries that are shorter than this are not reported.
 const QUIET: Duration = Duration::from_millis(500);
@@ -40,6 +40,7 @@ impl Waits {
         let client = Session::prepare(global)?.client;
         let waits = Self { out, wait: Arc::default() };
         tokio::spawn(waits.clone().follow(client.clone(), client.events(), global.verbose));
+        warn_of_cuts(&client, out);
         Ok((client, waits))
     }
 

@@ -13,9 +13,8 @@ use unibus_client::proto::backup::BackupDir;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
 
-/// New nodes on this machine that continue from the backup in `kept`, with the identity of its admin.
-fn restored(kept: &Path) -> Dev {
-    let home = Rc::new(tempfile::tempdir().unwrap());
+/// Writes a `cluster.toml` with three nodes on this machine.
+fn list_new_hosts(home: &Path) {
     let host = |(number, Ports { peer, client, admin }): (u32, Ports)| {
         format!(
             "[[node]]\nname = \"n{number}\"\nhost = \"127.0.0.1\"\ndata_dir = \"data\"\n\
@@ -23,7 +22,13 @@ fn restored(kept: &Path) -> Dev {
         )
     };
     let hosts: String = (1..).zip(Ports::free(3).unwrap()).map(host).collect();
-    fs::write(home.path().join("cluster.toml"), hosts).unwrap();
+    fs::write(home.join("cluster.toml"), hosts).unwrap();
+}
+
+/// New nodes on this machine that continue from the backup in `kept`, with the identity of its admin.
+fn restored(kept: &Path) -> Dev {
+    let home = Rc::new(tempfile::tempdir().unwrap());
+    list_new_hosts(home.path());
     let restore = environment(&mut Command::new(node()), home.path())
         .args(["restore", "-", "--hosts", "cluster.toml", "--out", "dev"])
         .stdin(File::open(kept.join("backup.tar")).unwrap())
@@ -110,7 +115,8 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");
     refused("unibusctl backup extract kept c.short --at yesterday --as old.gone", "found no backup of that name");
     dev.ok("unibusctl room remove c.secret --yes");
-    refused("unibusctl backup extract kept c.secret --as old.gone", "but it was removed");
+    extract("c.secret", "c.secret");
+    assert_eq!(dev.read("c.secret"), numbers(1, 30), "a removed room comes back under its own subject");
     let folder = dev.home.path().join("kept");
     let (backups, _lock) = BackupDir::create(&folder).unwrap();
     let (_, mut record) = backups.load(None).unwrap();
@@ -220,4 +226,56 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
     dev.ok("unibusctl room create later && for file in backups/files/*; do echo damaged >>$file; done");
     let said = dev.fails("unibusctl backup create backups", &[0]);
     assert!(said.contains("older backups need this damaged file"), "{said}");
+}
+
+#[test]
+fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_removed() {
+    let lost = Dev::start();
+    lost.ok("unibusctl identity new bob --out . && unibusctl user add bob --key bob.pub");
+    lost.ok("unibusctl room create team && unibusctl room member add team bob && unibusctl pub team kept");
+    lost.ok("unibusctl backup create saved");
+    lost.ok("unibusctl room member remove team bob --yes && unibusctl pub team lost");
+    let home = lost.stop();
+    list_new_hosts(home.path());
+    let mut restore = Command::new(node());
+    restore.args(["restore", "saved", "--hosts", "cluster.toml", "--out", "again"]);
+    assert!(environment(&mut restore, home.path()).output().unwrap().status.success());
+    fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
+    let dev = Dev::start_in(home, "again");
+    dev.ok("unibusctl profile use dev-2");
+
+    let said = dev.fails("unibusctl pub team new", &[0]);
+
+    assert!(said.contains("from sequence 3 on are lost") && said.contains("gives bob no keys"), "{said}");
+    assert_eq!(dev.ok("unibusctl sub team --from earliest --until-end --lines"), "kept\nnew\n");
+    assert!(!dev.fails("unibusctl pub team more", &[0]).contains("restored"), "it is said once");
+    let said = dev.fails("unibusctl cert sign-restore --plan dev --since 1h", &[1]);
+    assert!(said.contains("not signed by a certificate authority that this client trusts"), "{said}");
+    dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
+}
+
+#[test]
+fn a_removed_encrypted_room_comes_back_for_its_members_and_omissions_are_counted() {
+    let dev = Dev::start();
+    for user in ["bob", "carol"] {
+        dev.ok(&format!("unibusctl identity new {user} --out . && unibusctl user add {user} --key {user}.pub"));
+    }
+    dev.ok("unibusctl room create team && unibusctl pub team early");
+    dev.ok("unibusctl room member add team bob && unibusctl room member add team carol && unibusctl pub team late");
+    dev.ok("unibusctl backup create saved && unibusctl room remove team --yes && unibusctl user revoke carol --yes");
+    let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
+    dev.ok(&format!("unibusctl profile add bob --identity bob.identity --ca dev/n1/client-ca.crt --node {node}"));
+    let bob = "unibusctl --profile bob";
+
+    let said = dev.fails(&format!("{bob} backup extract saved team --as bobs"), &[4]);
+    assert!(said.contains("found 1 message that cannot be read") && said.contains("--skip-unreadable"), "{said}");
+    let said = dev.fails(&format!("{bob} backup extract saved team --as bobs --skip-unreadable"), &[0]);
+    assert!(said.contains("left out 1 message that this device cannot decrypt"), "{said}");
+    assert_eq!(dev.ok(&format!("{bob} sub bobs --from earliest --until-end --lines")), "late\n");
+
+    for _ in 0..2 {
+        let said = dev.fails("unibusctl backup extract saved team --as team --with-members", &[0]);
+        assert!(said.contains("left out 1 member") && said.contains("carol"), "{said}");
+    }
+    assert_eq!(dev.ok(&format!("{bob} sub team --from earliest --until-end --lines")), "early\nlate\n");
 }

@@ -55,6 +55,7 @@ pub use raw::client::Client;
 pub use raw::consumer::{Consumer, ConsumerUpdate, Fetched};
 pub use raw::look_back::Seen;
 pub use raw::publish::{Ack, Message, MessageId, Publisher, PublisherBuilder, Receipt, ResumePoint};
+pub use raw::restore::HistoryCut;
 pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
 pub use raw::rooms_consumer::RoomsConsumer;
 pub use raw::subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};

@@ -9,6 +9,7 @@
 //! - [`limits`]: the limits of the system;
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
+//! - `restore`: the signed notice of a restore;
 //! - [`signed`]: signed documents;
 //! - [`version`]: the version of this build.
 
@@ -30,6 +31,8 @@ mod os;
 pub mod position;
 pub mod principal;
 pub mod progress;
+#[cfg(feature = "files")]
+pub mod restore;
 pub mod signed;
 #[cfg(feature = "hash")]
 pub mod stored;

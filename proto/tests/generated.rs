@@ -20,6 +20,7 @@ const API: &[&str] = &[
     "unibus/v1/keyring.proto",
     "unibus/v1/cluster.proto",
     "unibus/v1/backup.proto",
+    "unibus/v1/restore.proto",
     "unibus/v1/enrollment.proto",
 ];
 /// Files that only nodes need.

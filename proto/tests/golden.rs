@@ -70,6 +70,7 @@ fn every_kind_of_command() {
             Command::EpochBumps(_) => "epoch-bumps",
             Command::RevocationSettled(_) => "revocation-settled",
             Command::Recovery(_) => "recovery",
+            Command::RestoreNoticePut(_) => "restore-notice-put",
             Command::ConsumerPut(_) => "consumer-put",
             Command::ConsumerRemove(_) => "consumer-remove",
             Command::ConsumerFetch(_) => "consumer-fetch",
@@ -83,9 +84,22 @@ fn every_kind_of_command() {
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 40, "one of each kind");
+    assert_eq!(ex::commands().len(), 41, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
+}
+
+#[test]
+fn fields_of_restores() {
+    let notice = Some(ex::restore_notice());
+    check(
+        "recovery-with-notice",
+        &log::Recovery { node_id: 1, nodes: vec![], history: ex::AT, notice: notice.clone() },
+    );
+    check("consumer-ack-history", &log::ConsumerAck { history: Some(0), ..ex::consumers::failed() });
+    let restores = vec![row::RestoreRow { history: ex::AT, at_ms: ex::AT + 1, notice }];
+    check("row-group-restores", &row::GroupRow { restores, ..row::GroupRow::default() });
+    check("row-mailbox-taken", &row::MailboxRow { last_sequence: 7_000, letters: 2, bytes: 30, taken: Some(5) });
 }
 
 /// Fields that were added to existing commands: without them the bytes stay unchanged.
@@ -208,7 +222,7 @@ fn every_row() {
     check("row-key-pool", &ex::keys::pool_row());
     check("row-key-pool-taken", &ex::keys::taken_pool_row());
     check("row-key-pool-recoveries", &row::KeyPoolRow { recoveries: 1, ..ex::keys::pool_row() });
-    check("row-mailbox", &row::MailboxRow { last_sequence: 7, letters: 2, bytes: 30 });
+    check("row-mailbox", &row::MailboxRow { last_sequence: 7, letters: 2, bytes: 30, taken: None });
     check("row-letter", &ex::keys::letter());
     check("row-key-backup", &ex::keys::backup_row());
     check("row-backed-up-key", &ex::keys::backed_up_key());

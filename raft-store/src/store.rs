@@ -88,6 +88,7 @@ impl<E: Env> Store<E> {
         let waits = Waits::default();
         let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
         let opening = Opening {
+            began_ms: env.clock().now_ms(),
             env,
             identity,
             config,
@@ -278,6 +279,8 @@ impl<E: Env> Store<E> {
 
 /// Everything that opening a group needs.
 struct Opening<E: Env> {
+    /// Wall-clock time at which the opening began.
+    began_ms: u64,
     env: E,
     identity: Identity,
     config: StoreConfig,
@@ -324,7 +327,7 @@ impl<E: Env> Opening<E> {
         let base = replica.coverage().last_log_id;
         log.begin_after(base).await.map_err(io_at("purge the log in", &config.dir))?;
         if config.recover {
-            let alone = recover::go_on_alone(&log, &self.identity, self.env.clock().now_ms());
+            let alone = recover::go_on_alone(&log, &self.identity, self.began_ms);
             alone.await.map_err(io_at("recover the log in", &dir))?;
         }
         replica.segments.report_to(self.faults.clone());

@@ -23,6 +23,7 @@ mod order;
 mod progress;
 mod reflection;
 mod remote;
+mod restores;
 mod rooms;
 pub mod server;
 mod status;
@@ -43,6 +44,7 @@ use unibus_proto::v1::grant_service_server::GrantServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
+use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
 use unibus_proto::v1::work_service_server::WorkServiceServer;
@@ -76,6 +78,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(KeyServiceServer))
         .add_service(limited!(KeyringServiceServer))
         .add_service(limited!(WorkServiceServer))
+        .add_service(limited!(RestoreServiceServer))
         .add_service(limited!(RoomServiceServer))
         .add_service(limited!(MessageServiceServer))
         .add_service(limited!(ConsumerServiceServer))

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use unibus_proto::id::NodeId;
 use unibus_proto::log::{PlannedNode, Recovery};
+use unibus_proto::v1::RestoreNotice;
 use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::identity::Promise;
 use unibus_raft_store::store::restore::{Restored, SavedSnapshot};
@@ -21,11 +22,14 @@ pub struct Place<E: Env> {
 }
 
 /// Fills the directories of all nodes of `plan`, so that they start as if they had all stopped at the same moment.
+/// `backup_ms` is the time at which the backup began, and `sign` signs with the cluster's client authority.
 pub async fn fill<E: Env>(
     plan: &Plan,
     places: BTreeMap<NodeId, Place<E>>,
     config: &StoreConfig,
     snapshots: Vec<SavedSnapshot>,
+    backup_ms: u64,
+    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<(), String> {
     let mut minted = BTreeMap::new();
     let mut at_ms = 0;
@@ -39,7 +43,15 @@ pub async fn fill<E: Env>(
         let directory_id = members[&NodeId(node.node_id)].to_bytes();
         PlannedNode { directory_id, ..node }
     });
-    let recovery = Recovery { node_id: plan.initializer().0, nodes: planned.collect() };
+    let mut notice =
+        RestoreNotice { history: at_ms, lost_from_ms: backup_ms, lost_until_ms: at_ms, signatures: vec![] };
+    let signature = sign(&notice.signed_bytes(plan.cluster)).ok_or(
+        "sign the notice of the restore: the key of the client authority is not a P-256 key; pass the `ca` folder that \
+         `unibus-node plan` has created, or omit --ca",
+    )?;
+    notice.signatures.push(signature.into());
+    let recovery =
+        Recovery { node_id: plan.initializer().0, nodes: planned.collect(), history: at_ms, notice: Some(notice) };
     let restored = Restored { snapshots, members: members.clone(), recovery, at_ms };
     let promise = Promise { plan_hash: plan.hash(), initializer: members[&plan.initializer()], formed: Some(members) };
     for (env, dir, (identity, _lock)) in minted.values() {

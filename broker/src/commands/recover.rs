@@ -82,6 +82,9 @@ fn next_steps(lost: &[PlannedNode], next: u64) -> String {
     let mut steps = "Next: start the node (systemctl start unibus-node), and check whether recent admin actions were \
                      lost:\n  \
                      unibusctl audit tail\n\
+                     On the machine that has the plan, confirm the recovery to the devices of encrypted rooms, with \
+                     the time at which this node lost contact with the others:\n  \
+                     unibusctl cert sign-restore --plan plan --since TIME\n\
                      Then replace each lost node, on its host or another one. On the machine that has the plan, run:"
         .to_owned();
     for (node, id) in lost.iter().zip(next..) {

@@ -212,7 +212,9 @@ async fn continue_from(
         ..defaults
     };
     let places = draft.data_dirs().map(|(node, dir)| (node, Place { env: env.clone(), dir })).collect();
-    restore::fill(&draft.plan, places, &config, snapshots).await?;
+    let backup_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
+    restore::fill(&draft.plan, places, &config, snapshots, backup_ms, |notice| draft.client_authority.sign(notice))
+        .await?;
     draft.finish().map_err(|error| error.to_string())
 }
 

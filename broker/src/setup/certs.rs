@@ -156,6 +156,11 @@ impl Authority {
         Issued { cert_pem: self.cert_pem.clone(), key_pem: self.issuer.key().serialize_pem().into() }
     }
 
+    /// Signs the notice of a restore. Returns `None` if the authority's key is of another kind than those minted here.
+    pub fn sign(&self, notice: &[u8]) -> Option<Vec<u8>> {
+        unibus_proto::restore::sign(self.issuer.key().serialized_der(), notice)
+    }
+
     /// Issues a certificate for a node's peer port, with a new key.
     pub fn issue_peer(&self, cluster: ClusterId, node: NodeId, validity: Validity) -> Result<Issued, CertError> {
         let key = new_key()?;

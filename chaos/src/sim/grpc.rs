@@ -124,6 +124,15 @@ impl Platform for SimPlatform {
     fn fill_random(&self, buffer: &mut [u8]) {
         self.rng.fill(buffer);
     }
+
+    fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
+        signature == authority_signature(message)
+    }
+}
+
+/// Stands in for a signature of the client authority: simulated connections have no certificates.
+pub fn authority_signature(message: &[u8]) -> Vec<u8> {
+    unibus_proto::signed::sha256(message).to_vec()
 }
 
 /// A connection to an address.

@@ -92,6 +92,10 @@ impl Platform for Liar {
     fn fill_random(&self, buffer: &mut [u8]) {
         self.inner.fill_random(buffer);
     }
+
+    fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
+        self.inner.is_signed_by_authority(message, signature)
+    }
 }
 
 /// A connection to a node that lies.

@@ -103,15 +103,16 @@ pub struct KeepArgs {
 /// published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
 /// record the original author, time and position.
 ///
-/// The room's members, retention settings and consumers are not copied, nor are messages that have a time to live,
-/// which the command counts in a warning. If
-/// the original room is encrypted, it must still exist in the cluster, and this device must be able to decrypt all of
-/// its messages. If the command is interrupted, run it again within a day to continue without creating duplicates.
+/// The room's retention settings and consumers are not copied, nor are messages that have a time to live. The command
+/// counts everything that it leaves out in a warning. The original room may have been removed. If it is encrypted, run the
+/// command as one of its members. If the command is interrupted, run it again within a day to continue without creating
+/// duplicates.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
   unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old
-  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old --at 2026-12-24T01-20-33.120Z",
+  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old --at 2026-12-24T01-20-33.120Z
+  unibusctl backup extract /mnt/backup/unibus team.chat --as team.chat --with-members",
     after_help = "Next: unibusctl sub ROOM --from earliest --until-end"
 )]
 pub struct BackupExtractArgs {
@@ -125,4 +126,11 @@ pub struct BackupExtractArgs {
     /// Name of the backup, as shown by `backup list`; by default the newest
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
+    /// Add the members that the room had in the backup, with their roles. Each of them can read the whole copy, even one
+    /// who joined late or was removed after the backup
+    #[arg(long)]
+    pub with_members: bool,
+    /// Leave out the messages that this device cannot decrypt, instead of copying nothing
+    #[arg(long)]
+    pub skip_unreadable: bool,
 }

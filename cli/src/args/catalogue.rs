@@ -113,6 +113,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("group transfer", Write, "admin of the cluster", "group_transfer"),
     ("cert status", Read, "member of the cluster", "cert_status"),
     ("cert rotate", Write, "admin of the cluster", "cert_rotate"),
+    ("cert sign-restore", Write, "admin of the cluster", "restore_notice"),
     ("config effective", Read, "admin of the cluster", "config"),
     ("node list", Read, "admin of the cluster", "node_list"),
     ("node add", Write, "admin of the cluster", "node"),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::parse;
+use crate::time::{self, Moment};
 
 /// Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
 ///
@@ -54,6 +55,34 @@ pub enum CertCommand {
     Status,
     #[allow(missing_docs)]
     Rotate(CertRotateArgs),
+    #[allow(missing_docs)]
+    SignRestore(CertSignRestoreArgs),
+}
+
+/// Confirms the cluster's last recovery or restore to the devices of encrypted rooms
+///
+/// Devices refuse member lists and device lists that are older than those they have seen, unless the cluster's
+/// certificate authority has signed that the changes of that time were lost. `unibus-node restore` signs this notice
+/// itself. Run this command after `unibus-node recover`, or if the old cluster was still in use after `unibus-node
+/// restore` had run.
+///
+/// Run it on the machine that has the folder written by `unibus-node plan`. The notice covers the changes from --since
+/// until now, and replaces an earlier notice of the same restore.
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:
+  unibusctl cert sign-restore --plan plan/ --since 2h
+  unibusctl cert sign-restore --since 'yesterday 14:00'",
+    after_help = "Next: unibusctl audit tail"
+)]
+pub struct CertSignRestoreArgs {
+    /// Time from which on changes may have been lost, in the formats of `sub --since`: when the remaining node lost
+    /// contact with the others, or when the backup began
+    #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
+    pub since: Moment,
+    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
+    #[arg(long, value_name = "DIR", default_value = "plan")]
+    pub plan: PathBuf,
 }
 
 /// Renews the nodes' certificates, one node at a time and without a restart

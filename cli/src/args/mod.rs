@@ -52,7 +52,7 @@ pub use bench_seal::BenchSealArgs;
 pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_asked as is_catalogue_asked};
 pub use check::{CheckArgs, Probe};
-pub use cluster::{CertCommand, CertRotateArgs, StatusArgs};
+pub use cluster::{CertCommand, CertRotateArgs, CertSignRestoreArgs, StatusArgs};
 pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
 pub use device::{AboutArgs, DeviceArgs, DeviceCommand, IdentityCommand, IdentityNewArgs};
 pub use gate::{GateArgs, GateCommand};

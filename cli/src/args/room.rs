@@ -113,8 +113,9 @@ pub enum RoomCommand {
     /// Lets this device use an encrypted room again after the cluster was restored from a backup
     ///
     /// Restoring the cluster from a backup undoes any changes to a room's members that were made after the backup. A
-    /// device that saw those changes then refuses to use the room, because it cannot tell the restore from an attack in
-    /// which a malicious node brings back a removed member.
+    /// device that saw those changes accepts this by itself if a signed notice confirms the restore (see `cert
+    /// sign-restore`). Otherwise it refuses to use the room, because it cannot tell the restore from an attack in which a
+    /// malicious node brings back a removed member.
     ///
     /// Before you run this command, ask an admin to confirm that the cluster really was restored from a backup, and
     /// wait until the room's admins have again removed any members that the restore brought back. The command lists the

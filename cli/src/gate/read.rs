@@ -24,6 +24,7 @@ use crate::parse::{self, StartAt};
 use crate::rooms::entry::Entry;
 use crate::rooms::room::{Page, Room};
 use crate::rooms::tail::Follower;
+use crate::session::During;
 
 /// Default and largest number of messages in an answer.
 const LIMIT: u64 = 100;
@@ -47,11 +48,15 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     let last = options.number("last", 1..=LIMIT_MAX)?;
     let limit = options.number("limit", 1..=LIMIT_MAX)?;
     let wait = options.take("wait", parse::duration)?;
-    options.finish("from, last, limit, wait")?;
+    let history = options.number("history", 0..=u64::MAX)?;
+    options.finish("from, history, last, limit, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
     let room = gate.rooms.get(&room).await?;
+    if let (Some(StartAt::Sequence(from)), Some(history)) = (from, history) {
+        check_cut(&room, from, history).await?;
+    }
     let from = match last {
         Some(count) => Some(StartAt::Sequence(room.place_of_last(count).await?)),
         None => from,
@@ -65,6 +70,19 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     }
     let wait = wait.unwrap_or_default().min(WAIT_MAX);
     range(&gate, &room, from.unwrap_or(StartAt::Earliest), limit.unwrap_or(LIMIT) as usize, wait).await
+}
+
+/// Refuses a position of an earlier history that lies behind the room's cut.
+async fn check_cut(room: &Room, from: u64, history: u64) -> Result<(), Problem> {
+    let step = format!("read {}", room.subject);
+    let cut = room.bus.client().find_cut(room.id, history).await.during(&step)?;
+    let Some(Sequence(cut)) = cut.filter(|cut| cut.0 < from) else { return Ok(()) };
+    let current = room.bus.room_by_id(room.id).await.during(&step)?.history;
+    let message = format!(
+        "{step}: the cluster was restored, and has lost the entries from sequence {cut} on; new entries get those \
+         sequences again, so continue with from={cut}&history={current}"
+    );
+    Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))
 }
 
 /// The sequence after the last event that a reader has seen.
@@ -100,6 +118,7 @@ async fn place(room: &Room, from: StartAt) -> Result<Option<u64>, Problem> {
 }
 
 async fn range(gate: &Gate, room: &Arc<Room>, from: StartAt, limit: usize, wait: Duration) -> Answered {
+    let history = room.known_history();
     let next = place(room, from).await?;
     let stored = match next {
         Some(0) if room.is_stored => Some(room.history(Start::Earliest, limit).await?),
@@ -126,11 +145,11 @@ async fn range(gate: &Gate, room: &Arc<Room>, from: StartAt, limit: usize, wait:
             Page { entries, next }
         }
     };
-    Ok(json(render(room, &page)))
+    Ok(json(render(room, &page, history)))
 }
 
 /// The messages as one JSON object.
-fn render(room: &Room, page: &Page) -> Vec<u8> {
+fn render(room: &Room, page: &Page, history: u64) -> Vec<u8> {
     let size: usize = page.entries.iter().map(|entry| entry.json().len() + 1).sum();
     let mut text = Vec::with_capacity(size + 256);
     text.extend_from_slice(
@@ -142,7 +161,7 @@ fn render(room: &Room, page: &Page) -> Vec<u8> {
         text.extend_from_slice(entry.json());
     }
     let next = if room.is_stored { page.next.to_string() } else { "null".into() };
-    text.extend_from_slice(format!("],\"next\":{next}}}\n").as_bytes());
+    text.extend_from_slice(format!("],\"history\":{history},\"next\":{next}}}\n").as_bytes());
     text
 }
 
@@ -180,7 +199,9 @@ impl Reader {
             }
             Err(problem) => {
                 self.is_over = true;
-                Some(format!("event: error\ndata: {}\n\n", problem.to_json()).into())
+                // A browser reconnects with the id of the last event, and so continues at the cut of a restore.
+                let id = self.follower.cut().map(|cut| format!("id: {}\n", cut.saturating_sub(1))).unwrap_or_default();
+                Some(format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into())
             }
         }
     }

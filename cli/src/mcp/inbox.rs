@@ -40,6 +40,8 @@ struct State {
     held: BTreeMap<u64, Question>,
     /// The jobs of all unseen and held messages, which keep them with this program.
     leased: BTreeMap<u64, LeasedJob>,
+    /// Unseen messages whose sequence was that of a held one, which a restore of the cluster has lost.
+    replacing: BTreeSet<u64>,
     /// Conversations whose answer a call waits for.
     awaited: BTreeSet<String>,
 }
@@ -79,6 +81,10 @@ impl State {
         let place = job.message.sequence.0;
         let mut value = describe(&job.message, None);
         value["deliveries"] = job.deliveries.into();
+        let is_another = self.leased.get(&place).is_some_and(|held| held.message.time_ms != job.message.time_ms);
+        if is_another {
+            self.replacing.insert(place);
+        }
         self.unseen.insert(place, value);
         self.leased.insert(place, job);
     }
@@ -98,6 +104,7 @@ impl State {
         let taken: Vec<_> = places.iter().filter_map(|place| self.unseen.remove(place)).collect();
         for (place, message) in places.into_iter().zip(&taken) {
             let text = |field: &str| message[field].as_str().unwrap_or_default();
+            self.replacing.remove(&place);
             self.held.insert(place, Question::of(text("text"), text("user")));
         }
         taken
@@ -211,6 +218,11 @@ impl Inbox {
             Fate::Later => JobOutcome::Retry,
         };
         let step = format!("finish message {place} of the inbox");
+        if self.state().replacing.contains(&place) {
+            // The model means the lost message, and has not seen the new one.
+            self.state().held.remove(&place);
+            return Ok(());
+        }
         let leased = self.state().leased.remove(&place);
         let settled = match leased {
             Some(job) => jobs.settle(vec![job], outcome).await,

@@ -169,6 +169,12 @@ impl Room {
         Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.head)
     }
 
+    /// The cluster's history when the room was last looked up. Entries that are read afterwards belong to it, or to a later
+    /// one.
+    pub fn known_history(&self) -> u64 {
+        self.history.load(Ordering::Relaxed)
+    }
+
     /// Up to `count` messages from a position on, as far as they are stored now.
     pub async fn history(&self, start: Start, count: usize) -> Result<Page> {
         let step = format!("read {}", self.subject);

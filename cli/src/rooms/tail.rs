@@ -42,6 +42,8 @@ struct Ring {
     next: u64,
     /// Set if nothing follows.
     ended: Option<Failure>,
+    /// The sequence from which on a restore has lost the entries, if that is why nothing follows.
+    cut: Option<u64>,
 }
 
 /// The next step of a follower.
@@ -127,7 +129,10 @@ impl Room {
                     tell();
                     tokio::time::sleep(PAUSE).await;
                 }
-                Some(Err(error)) => return error.into(),
+                Some(Err(error)) => {
+                    locked(ring).cut = error.cut().map(|cut| cut.0);
+                    return error.into();
+                }
                 None => return Failure::of_code(ErrorCode::Draining, "the subscription has ended"),
             }
             untold += 1;
@@ -191,6 +196,11 @@ impl Follower {
                 Found::Nothing => drop(self.changed.changed().await),
             }
         }
+    }
+
+    /// The sequence at which this follower must continue, if a restore has lost entries before its position.
+    pub fn cut(&self) -> Option<u64> {
+        locked(&self.tail.ring).cut.filter(|cut| self.room.is_stored && *cut < self.next)
     }
 
     /// The next sequence.

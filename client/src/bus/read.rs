@@ -194,8 +194,9 @@ impl Reader {
     }
 
     /// Decrypts messages as the nodes store them, such as those of a backup, and returns them in the same order.
-    /// Their room must still exist, because its roster proves who may have sent them. Messages of plaintext rooms are
-    /// returned unchanged. A message that cannot be decrypted has a refusal and an empty body.
+    /// Their room's roster proves who may have sent them, so the room must still exist, or be among the
+    /// [saved keys](Self::with_saved_keys). Messages of plaintext rooms are returned unchanged. A message that cannot be
+    /// decrypted has a refusal and an empty body.
     ///
     /// Cancel safe.
     ///

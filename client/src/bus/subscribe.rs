@@ -54,7 +54,12 @@ impl Unibus {
     pub async fn stay_subscribed(&self, room: &str) -> Result<(), Error> {
         let filter = filter_of(&subject(room)?);
         let mut subscription = self.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
-        while subscription.next().await.transpose()?.is_some() {}
+        while let Some(item) = subscription.next().await {
+            match item {
+                Err(error) if error.cut().is_none() => return Err(error),
+                _ => {}
+            }
+        }
         Ok(())
     }
 }
@@ -179,6 +184,8 @@ pub struct Messages {
     opened: VecDeque<(Item, Option<Refusal>)>,
     /// An error that follows the opened items.
     failed: Option<Error>,
+    /// The cut of a restore, which follows the received items.
+    cut: Option<Error>,
     has_ended: bool,
 }
 
@@ -192,13 +199,14 @@ impl Messages {
             received: Vec::new(),
             opened: VecDeque::new(),
             failed: None,
+            cut: None,
             has_ended: false,
         }
     }
 
     /// Returns the next message, or `None` at the end of a subscription with [`until_end`](Subscribe::until_end). A
     /// message that cannot be decrypted is an error with a [refusal](Error::refusal), and the next call continues after
-    /// it.
+    /// it. The same holds for an error with a [cut](Error::cut), which says that a restore of the cluster has lost messages.
     ///
     /// Cancel safe.
     ///
@@ -319,6 +327,8 @@ impl Messages {
             self.receive_ready();
             if !self.received.is_empty() {
                 self.open_received();
+            } else if let Some(cut) = self.cut.take() {
+                return Poll::Ready(Next::Return(Some(Err(cut))));
             } else if self.failed.is_none() {
                 // Messages that arrived together are saved as seen with one write.
                 if self.opener.as_ref().is_some_and(Opener::has_opened) {
@@ -366,6 +376,7 @@ impl Messages {
         while self.received.len() < TOGETHER_MAX
             && bytes < TOGETHER_BYTES_MAX
             && self.failed.is_none()
+            && self.cut.is_none()
             && !self.has_ended
         {
             let Some(subscription) = &mut self.subscription else { return };
@@ -378,6 +389,7 @@ impl Messages {
     fn note(&mut self, received: Option<Result<Item, Error>>) {
         match received {
             Some(Ok(item)) => self.received.push(item),
+            Some(Err(error)) if error.cut().is_some() => self.cut = Some(error),
             Some(Err(error)) => self.failed = Some(error),
             None => self.has_ended = true,
         }

@@ -24,6 +24,7 @@ mod roster;
 mod saved_keys;
 mod sealer;
 mod store;
+mod trail;
 mod trust;
 mod trust_file;
 

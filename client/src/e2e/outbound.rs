@@ -70,6 +70,9 @@ pub(super) struct OutboundSession {
     epoch: u64,
     created_ms: u64,
     sealed: u32,
+    /// The cluster's history in which it began. A restore may have lost its letters, its messages or its roster event.
+    #[serde(default)]
+    pub history: u64,
     /// The devices that have its key: a record of its own, as it changes seldom and may be long.
     #[serde(skip)]
     pub given: Given,
@@ -89,7 +92,10 @@ impl OutboundSession {
 
     /// A new session for the current members.
     pub fn new(identity: &Identity, cluster: ClusterId, room: RoomId, roster: &Roster, now_ms: u64) -> Self {
-        Self::under(identity, cluster, room, (roster.epoch(), roster.head()), now_ms)
+        Self {
+            history: roster.history(),
+            ..Self::under(identity, cluster, room, (roster.epoch(), roster.head()), now_ms)
+        }
     }
 
     /// A new session for the members of an epoch, as of a roster event.
@@ -116,6 +122,7 @@ impl OutboundSession {
             epoch: cert.epoch,
             created_ms: now_ms,
             sealed: 0,
+            history: 0,
             given: Given {
                 cert: Signed::sign(cluster, &cert, &[&identity.device_key]).encode_to_vec(),
                 ..Given::default()

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use unibus_machine::{Entry, KEYRINGS_LEVEL, Machine, MemoryRows, uses_keyrings};
+use unibus_machine::{Entry, KEYRINGS_LEVEL, Machine, MemoryRows, mutants, uses_keyrings};
 use unibus_proto::id::{ClusterId, GroupId, Handle, RoomId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
@@ -56,6 +56,12 @@ pub(super) struct Roster {
     /// The node that answered last knows keyrings, and keeps those of this room.
     node_knows_keyrings: bool,
     node_keeps_keyrings: bool,
+    /// The cluster's history in which the events were read.
+    history: u64,
+    /// The membership of each current member, as the first bytes of the hash of the event that began it.
+    memberships: BTreeMap<Handle, u64>,
+    /// The memberships whose end this device has seen, here or before a restore.
+    ended: BTreeSet<u64>,
 }
 
 impl Roster {
@@ -82,6 +88,9 @@ impl Roster {
             had_keyrings: false,
             node_knows_keyrings: false,
             node_keeps_keyrings: false,
+            history: 0,
+            memberships: BTreeMap::new(),
+            ended: BTreeSet::new(),
         }
     }
 
@@ -90,9 +99,41 @@ impl Roster {
         let is_last = page.is_complete || (page.entries.is_empty() && page.bumps.is_empty());
         self.node_knows_keyrings = page.is_complete;
         self.node_keeps_keyrings = page.keyrings;
+        self.history = page.history;
         self.extend(page.entries)?;
         self.follow(page.bumps);
         Ok(is_last)
+    }
+
+    /// Returns whether a page may follow the events so far: a restore since they were read may have lost some.
+    pub fn is_continued_by(&self, page: &ReadRosterResponse) -> bool {
+        self.height == 0 || self.history == page.history
+    }
+
+    /// The cluster's history in which the roster was read, as nodes say.
+    pub fn history(&self) -> u64 {
+        self.history
+    }
+
+    /// Adds memberships whose end this device has seen before, and returns all that it knows of.
+    pub fn note_ended(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
+        self.ended.extend(ended);
+        self.ended.clone()
+    }
+
+    /// The members whose removal a restore has lost.
+    pub fn excluded(&self) -> Vec<Handle> {
+        self.memberships.keys().filter(|user| self.is_excluded(user)).cloned().collect()
+    }
+
+    /// The [members](Self::members) who are given keys: all but the [excluded](Self::excluded) ones.
+    pub fn readers(&self) -> Vec<(Handle, [u8; 32])> {
+        self.members().into_iter().filter(|(user, _)| !self.is_excluded(user)).collect()
+    }
+
+    fn is_excluded(&self, user: &Handle) -> bool {
+        let has_ended = self.memberships.get(user).is_some_and(|membership| self.ended.contains(membership));
+        has_ended && !mutants::is(mutants::LOST_REMOVAL_FORGOTTEN)
     }
 
     /// Returns whether writers use keyrings. A node can deny them, which only costs convenience, but cannot impose them
@@ -202,6 +243,12 @@ impl Roster {
         let Ok(user) = about.parse::<Handle>() else { return };
         let member = self.machine.member(self.room, &user);
         let standing = member.and_then(|row| Some((row.role(), row.key_fingerprint[..].try_into().ok()?)));
+        if standing.is_some() {
+            let membership = self.head().first_chunk().copied().map_or(0, u64::from_be_bytes);
+            self.memberships.entry(user.clone()).or_insert(membership);
+        } else {
+            self.ended.extend(self.memberships.remove(&user));
+        }
         self.tenures.entry(user.clone()).or_default().push((self.height, standing));
         self.members.entry(user).or_default().push((sequence, standing));
     }

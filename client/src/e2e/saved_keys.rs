@@ -1,5 +1,5 @@
-//! The keyrings of a room in a backup of the cluster. Nodes delete a keyring with its last message, so the messages of a
-//! backup may have no other keys.
+//! The keyrings and the roster of a room in a backup of the cluster. Nodes delete a keyring with its last message, and the
+//! roster some time after the room, so the messages of a backup may have no others.
 
 use bytes::Bytes;
 use unibus_machine::key::{Key, ordinal, range_of_room};
@@ -7,9 +7,9 @@ use unibus_machine::{Machine, MemoryRows, Rows};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, GroupId, RoomId};
 use unibus_proto::signed::stand_in_device;
-use unibus_proto::v1::GetKeyringResponse;
+use unibus_proto::v1::{GetKeyringResponse, ReadRosterResponse};
 
-/// The keyrings, wraps and tickets of a room, as rows of a backup. They are verified like those that a node sends.
+/// The keyrings, wraps, tickets and roster of a room, as rows of a backup. They are verified like those that a node sends.
 #[derive(Clone, Debug)]
 pub struct SavedKeys {
     room: RoomId,
@@ -23,20 +23,34 @@ impl SavedKeys {
     }
 
     /// The key of the first row that belongs here, for each kind of row.
-    pub fn first_rows(&self) -> [Vec<u8>; 3] {
-        [ordinal::KEYRING, ordinal::WRAP, ordinal::TICKET].map(|kind| range_of_room(kind, self.room).0)
+    pub fn first_rows(&self) -> [Vec<u8>; 5] {
+        [ordinal::KEYRING, ordinal::WRAP, ordinal::TICKET, ordinal::ROSTER, ordinal::EPOCH_BUMP]
+            .map(|kind| range_of_room(kind, self.room).0)
     }
 
     /// Adds a row of the room's shard, and returns whether it is one of the room's keys.
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> bool {
         let belongs = matches!(
             Key::parse(key),
-            Some(Key::Keyring(room, _) | Key::Wrap(room, ..) | Key::Ticket(room, ..)) if room == self.room
+            Some(Key::Keyring(room, _) | Key::Wrap(room, ..) | Key::Ticket(room, ..) | Key::Roster(room, _) | Key::EpochBump(room, _))
+                if room == self.room
         );
         if belongs {
             self.machine.rows_mut().put(key.to_vec(), Bytes::copy_from_slice(value));
         }
         belongs
+    }
+
+    /// The room.
+    pub(super) fn room(&self) -> RoomId {
+        self.room
+    }
+
+    /// The room's whole roster, as a node would have sent it.
+    pub(super) fn roster(&self) -> ReadRosterResponse {
+        let entries = self.machine.roster(self.room, 0, usize::MAX);
+        let bumps = self.machine.epoch_bumps(self.room, 0, usize::MAX);
+        ReadRosterResponse { entries, bumps, is_complete: true, ..ReadRosterResponse::default() }
     }
 
     /// Adds to a node's answer what the backup has of a keyring and a session.

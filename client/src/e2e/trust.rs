@@ -1,15 +1,18 @@
 //! The keys and device lists of other users as this device knows them. Later answers of nodes must fit, so a node
 //! that shows another key, or a list from before a device was revoked, is detected.
 
+use std::collections::BTreeSet;
+
 use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
 use unibus_machine::{VerifiedDevice, verify_bundle, verify_key_change};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::signed::{sha256, stand_in_device};
-use unibus_proto::v1::{DeviceList, GetDeviceListResponse, Signed, User};
+use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
 
 use super::keyring::Reader;
 use super::store::Records;
+use super::trail::Trail;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
@@ -24,6 +27,8 @@ pub(super) struct Devices {
     /// Version and SHA-256 of the device list; 0 if the user has none.
     pub version: u64,
     pub hash: [u8; 32],
+    /// The devices that the list names as ended.
+    ended: BTreeSet<[u8; 16]>,
     /// The node has shown the bundle of every listed device.
     is_whole: bool,
 }
@@ -31,7 +36,12 @@ pub(super) struct Devices {
 impl Devices {
     /// The devices of a user who has not signed in yet.
     pub fn none(user: Handle, fingerprint: [u8; 32]) -> Self {
-        Self { user, fingerprint, live: Vec::new(), version: 0, hash: [0; 32], is_whole: true }
+        Self { user, fingerprint, live: Vec::new(), version: 0, hash: [0; 32], ended: BTreeSet::new(), is_whole: true }
+    }
+
+    /// Leaves out the devices whose end this device has seen. A list names them as live only if a restore has lost that.
+    pub fn exclude_ended(&mut self, known: &Acquaintance) {
+        self.live.retain(|device| !known.ended.contains(&device.id.0));
     }
 
     /// The keys for which keyrings are wrapped: those of the live devices, or the user key while there is no device
@@ -83,7 +93,8 @@ impl Devices {
         let (fingerprint, hash) = (sha256(&answer.user_key), signed.payload_hash());
         let shown: Vec<[u8; 32]> = answer.bundles.iter().map(Signed::payload_hash).collect();
         let is_whole = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
-        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, is_whole }))
+        let ended = list.ended.iter().filter_map(|ended| ended.device_id[..].try_into().ok()).collect();
+        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, ended, is_whole }))
     }
 }
 
@@ -127,6 +138,12 @@ pub struct Acquaintance {
     pub verified_ms: Option<u64>,
     version: u64,
     hash: [u8; 32],
+    /// The versions and hashes of the user's lists over time.
+    #[serde(default)]
+    trail: Trail<(u64, [u8; 32])>,
+    /// The devices that any of those lists has ended.
+    #[serde(default)]
+    ended: BTreeSet<[u8; 16]>,
 }
 
 impl Acquaintance {
@@ -135,7 +152,9 @@ impl Acquaintance {
     pub(super) fn meet(before: Option<Self>, devices: &Devices, now_ms: u64) -> Result<Self, Error> {
         let Devices { fingerprint, version, hash, .. } = *devices;
         let Some(before) = before else {
-            return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash });
+            let trail = Trail::default().learn((version, hash), now_ms);
+            let ended = devices.ended.clone();
+            return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash, trail, ended });
         };
         if before.fingerprint != fingerprint {
             return Err(lie(&devices.user, "their key differs from the one that was seen before"));
@@ -151,7 +170,20 @@ impl Acquaintance {
         if version == before.version && hash != before.hash {
             return Err(lie(&devices.user, &format!("there are two lists with version {version}")));
         }
-        Ok(Self { version, hash, ..before })
+        let trail = before.trail.of(Some((before.version, before.hash))).learn((version, hash), now_ms);
+        Ok(Self { version, hash, trail, ended: &before.ended | &devices.ended, ..before })
+    }
+
+    /// Records that nodes have shown the user's list in a history of the cluster.
+    pub(super) fn confirm(self, history: u64) -> Self {
+        Self { trail: self.trail.confirm(history), ..self }
+    }
+
+    /// Forgets the lists that verified notices release. The user's key and ended devices stay.
+    pub(super) fn release(self, notices: &[RestoreNotice]) -> Self {
+        let Some(trail) = self.trail.clone().of(Some((self.version, self.hash))).release(notices) else { return self };
+        let (version, hash) = trail.pin().unwrap_or_default();
+        Self { version, hash, trail, ..self }
     }
 
     /// Like `meet`, after one of the user's devices was compared. The comparison outweighs a different key that nodes
@@ -163,7 +195,15 @@ impl Acquaintance {
 
     /// A user as a trust file pins them.
     pub(super) fn pinned(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
-        Self { fingerprint, since_ms: 0, verified_ms: None, version, hash }
+        Self {
+            fingerprint,
+            since_ms: 0,
+            verified_ms: None,
+            version,
+            hash,
+            trail: Trail::default(),
+            ended: BTreeSet::new(),
+        }
     }
 
     /// Loads a known user.
@@ -239,6 +279,33 @@ mod tests {
         let forked = Acquaintance::meet(Some(known.clone()), &read(&bob, &other), NOW);
         assert!(forked.expect_err("a fork").message.contains("two lists with version 3"));
         Acquaintance::meet(Some(known), &read(&bob, &list(&bob, 3)), NOW).expect("the same again");
+    }
+
+    #[test]
+    fn p7_a_restore_sets_a_list_back_but_brings_no_revoked_device_back() {
+        const HOUR: u64 = 3_600_000;
+        let bob = identity("bob");
+        let ended = vec![EndedDevice { device_id: bob.device_id().to_bytes(), reason: DeviceEnd::Revoked.into() }];
+        let known = Acquaintance::meet(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
+        let revoking = read(&bob, &DeviceList { ended, ..list(&bob, 3) });
+        let known = Acquaintance::meet(Some(known), &revoking, NOW + 2 * HOUR).expect("a newer one");
+        let restored_ms = NOW + 3 * HOUR;
+        let notice = RestoreNotice {
+            history: restored_ms,
+            lost_from_ms: NOW + HOUR,
+            lost_until_ms: restored_ms,
+            signatures: vec![],
+        };
+
+        let known = known.release(&[notice]);
+
+        let too_old = Acquaintance::meet(Some(known.clone()), &read(&bob, &list(&bob, 1)), restored_ms);
+        assert!(too_old.is_err(), "version 2 is in the backup");
+        let mut restored = read(&bob, &list(&bob, 2));
+        let known = Acquaintance::meet(Some(known), &restored, restored_ms).expect("the list of the backup");
+        assert_eq!(restored.live.len(), 1);
+        restored.exclude_ended(&known);
+        assert_eq!(restored.live.len(), 0);
     }
 
     #[test]

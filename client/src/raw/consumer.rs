@@ -3,11 +3,14 @@
 
 mod fetch;
 mod filter;
+mod held;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
@@ -16,6 +19,7 @@ use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 pub use self::filter::ConsumerUpdate;
+use self::held::Held;
 use crate::raw::subscribe::{Received, Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
@@ -46,6 +50,9 @@ const KEY_LEVEL: u32 = 6;
 const WORK_QUEUES_LEVEL: u32 = 9;
 
 /// A consumer of the caller's user. Clones, and other processes, share it.
+///
+/// The result of a message that this handle fetched before a restore of the cluster changes nothing, because its sequence
+/// may name another message.
 pub struct Consumer<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
     room: RoomKey,
@@ -53,6 +60,7 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     name: Arc<str>,
     /// The ack wait that the last answer stated.
     ack_wait_ms: Arc<AtomicU64>,
+    held: Arc<Mutex<Held>>,
 }
 
 impl<P: Platform> Clone for Consumer<P> {
@@ -62,6 +70,7 @@ impl<P: Platform> Clone for Consumer<P> {
             room: self.room.clone(),
             name: self.name.clone(),
             ack_wait_ms: self.ack_wait_ms.clone(),
+            held: self.held.clone(),
         }
     }
 }
@@ -229,7 +238,7 @@ impl<P: Platform> Client<P> {
         for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
             let count = u32::try_from(before.0 - first_sequence).unwrap_or(u32::MAX);
             let done = Settlement { first_sequence, count, outcome: Outcome::Ack.into(), ..Settlement::default() };
-            consumer.report(vec![done], Vec::new()).await?;
+            consumer.report(vec![done], Vec::new(), None).await?;
         }
         (state, _) = self.change_existing(room, name, unchanged()).await?;
         Ok(state)
@@ -320,7 +329,8 @@ impl<P: Platform> Client<P> {
     /// A consumer that was created before, to read with. Nothing is sent yet.
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
         let ack_wait_ms = Arc::new(AtomicU64::new(fetch::ACK_WAIT_MS_MIN));
-        Consumer { core: self.core.clone(), room: room.into(), name: self.consumer_name(&name).into(), ack_wait_ms }
+        let name = self.consumer_name(&name).into();
+        Consumer { core: self.core.clone(), room: room.into(), name, ack_wait_ms, held: Arc::default() }
     }
 }
 
@@ -352,6 +362,9 @@ impl<P: Platform> Consumer<P> {
                 );
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
+            if let (Some(history), Some(first), Some(last)) = (answer.history, found.first(), found.last()) {
+                self.held.lock().note(history, first.sequence.0..=last.sequence.0);
+            }
             if answer.confirm {
                 // A confirmation without an answer may have counted, so the caller gets the messages in any case.
                 let arrived: Vec<_> = found.iter().map(|message| message.sequence).collect();
@@ -362,6 +375,16 @@ impl<P: Platform> Consumer<P> {
                 return Ok(fetched.map(|(message, deliveries)| Fetched { message, deliveries }).collect());
             }
         }
+    }
+
+    /// The history of the cluster in which this handle has fetched a message.
+    pub(crate) fn history_of(&self, sequence: Sequence) -> Option<u64> {
+        self.held.lock().history_of(sequence.0)
+    }
+
+    /// A handle for the results of messages that were fetched in this history.
+    pub(crate) fn in_history(self, history: Option<u64>) -> Self {
+        Self { held: Arc::new(Held::only_in(history).into()), ..self }
     }
 
     /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
@@ -386,7 +409,7 @@ impl<P: Platform> Consumer<P> {
         let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
         let settlements = runs([failed], outcome, 0);
         let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
-        self.report(settlements, reasons).await
+        self.report(settlements, reasons, self.history_of(failed)).await
     }
 
     /// Extends the time for messages that take longer: they stay with the caller for the consumer's full time again.
@@ -410,7 +433,7 @@ impl<P: Platform> Consumer<P> {
         let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
         let due =
             Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
-        if count == 0 { Ok(()) } else { self.report(vec![due], Vec::new()).await }
+        if count == 0 { Ok(()) } else { self.report(vec![due], Vec::new(), None).await }
     }
 
     async fn settle(
@@ -419,20 +442,31 @@ impl<P: Platform> Consumer<P> {
         outcome: Outcome,
         delay: Duration,
     ) -> Result<(), Error> {
-        let sequences: Vec<_> = sequences.into_iter().collect();
-        // Each dead letter is a row, so one request for all of them would hold up the room's shard.
-        for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
-            let settlements = runs(part.iter().copied(), outcome, delay.as_millis() as u64);
-            for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
-                self.report(some.to_vec(), Vec::new()).await?;
+        let mut by_history = BTreeMap::<_, Vec<_>>::new();
+        for sequence in sequences {
+            by_history.entry(self.history_of(sequence)).or_default().push(sequence);
+        }
+        for (history, sequences) in by_history {
+            // Each dead letter is a row, so one request for all of them would hold up the room's shard.
+            for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
+                let settlements = runs(part.iter().copied(), outcome, delay.as_millis() as u64);
+                for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
+                    self.report(some.to_vec(), Vec::new(), history).await?;
+                }
             }
         }
         Ok(())
     }
 
-    async fn report(&self, settlements: Vec<Settlement>, reasons: Vec<v1::FailureReason>) -> Result<(), Error> {
-        let (room, name) = (Some(self.room.wire()), self.name.to_string());
-        let request = v1::AckRequest { room, name, settlements, reasons, ..v1::AckRequest::default() };
+    async fn report(
+        &self,
+        settlements: Vec<Settlement>,
+        reasons: Vec<v1::FailureReason>,
+        history: Option<u64>,
+    ) -> Result<(), Error> {
+        let room = Some(self.room.wire());
+        let name = self.name.to_string();
+        let request = v1::AckRequest { room, name, settlements, reasons, history, ..v1::AckRequest::default() };
         self.core.ack(&self.core.target(Target::Any), request).await.map(drop)
     }
 }

@@ -25,7 +25,7 @@ use crate::transport::nodes::{Node, NodeBook, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
 use crate::transport::signin::{Authorization, Tokens};
 use crate::transport::trace;
-use crate::{ClientEvent, Error, ErrorCode};
+use crate::{ClientEvent, Error, ErrorCode, HistoryCut};
 
 /// Time without a byte of the answer after which a read is also sent to another node. A read takes a node one or two
 /// round trips to its peers, of at most 300 ms each.
@@ -45,6 +45,7 @@ pub(crate) struct Core<P: Platform> {
     pub proof: OnceLock<(DeviceId, ActorProof)>,
     pub tokens: Tokens,
     pub events: Events,
+    pub cuts: Events<HistoryCut>,
     pub lanes: Lanes,
     pub bus: BusState,
     /// The version of the caller's device list, with the time at which it was read.
@@ -108,6 +109,7 @@ impl<P: Platform> Core<P> {
             proof: OnceLock::new(),
             tokens: Tokens::default(),
             events: Events::default(),
+            cuts: Events::default(),
             lanes: Lanes::default(),
             bus: BusState::default(),
             list_version: Mutex::default(),

@@ -45,25 +45,30 @@ pub enum ClientEvent {
 }
 
 /// The watchers of a client.
-#[derive(Default)]
-pub(crate) struct Events {
-    watchers: Mutex<Vec<mpsc::Sender<ClientEvent>>>,
+pub(crate) struct Events<T = ClientEvent> {
+    watchers: Mutex<Vec<mpsc::Sender<T>>>,
 }
 
-impl Events {
-    pub fn watch(&self) -> mpsc::Receiver<ClientEvent> {
+impl<T> Default for Events<T> {
+    fn default() -> Self {
+        Self { watchers: Mutex::default() }
+    }
+}
+
+impl<T: Clone + std::fmt::Debug> Events<T> {
+    pub fn watch(&self) -> mpsc::Receiver<T> {
         let (sender, receiver) = mpsc::channel(QUEUE);
         self.lock().push(sender);
         receiver
     }
 
-    pub fn emit(&self, event: ClientEvent) {
+    pub fn emit(&self, event: T) {
         tracing::debug!(?event, "client event");
         self.lock()
             .retain(|watcher| !matches!(watcher.try_send(event.clone()), Err(mpsc::error::TrySendError::Closed(_))));
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Vec<mpsc::Sender<ClientEvent>>> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Vec<mpsc::Sender<T>>> {
         self.watchers.lock()
     }
 }

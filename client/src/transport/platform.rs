@@ -46,6 +46,12 @@ pub trait Platform: Clone + Send + Sync + 'static {
     fn wall_ms(&self) -> u64;
     /// Fills `buffer` with random bytes, fit for ids and nonces.
     fn fill_random(&self, buffer: &mut [u8]);
+    /// Returns whether a certificate authority that this platform trusts for its connections has signed `message`. By
+    /// default none has, so that a device never accepts a restore by itself.
+    fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
+        let _ = (message, signature);
+        false
+    }
 }
 
 /// Runs `future` for at most `duration`; `None` if the time ran out.

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use ring::rand::{SecureRandom, SystemRandom};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
@@ -128,6 +131,16 @@ impl Platform for TokioPlatform {
 
     fn fill_random(&self, buffer: &mut [u8]) {
         self.inner.random.fill(buffer).expect("the operating system has randomness");
+    }
+
+    fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
+        let Some(pem) = &self.inner.authority else { return false };
+        let mut trusted = RootCertStore::empty();
+        trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.get_ref()).flatten());
+        trusted
+            .roots
+            .iter()
+            .any(|root| unibus_proto::restore::verify(&root.subject_public_key_info, message, signature))
     }
 }
 

@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 50"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -141,6 +141,9 @@ pub mod proposal {
         /// shard: creates, changes or removes a consumer over a filter. Known from level 9 on.
         #[prost(message, tag = "44")]
         FilterChange(super::FilterChange),
+        /// meta: stores the signed notice of a restore. Known from level 9 on.
+        #[prost(message, tag = "50")]
+        RestoreNoticePut(super::RestoreNoticePut),
     }
 }
 /// A node of the plan.
@@ -637,6 +640,26 @@ pub struct Recovery {
     /// The new nodes, in meta.
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<PlannedNode>,
+    /// The history that begins here: the time of the restore, the same in all groups. 0 if a program below level 9 wrote
+    /// the entry. Otherwise the entry raises the group to level 9, since no node of an earlier version remains.
+    #[prost(fixed64, tag = "3")]
+    pub history: u64,
+    /// The signed notice, which meta keeps; not set after `unibus-node recover`, which has no authority to sign it.
+    #[prost(message, optional, tag = "4")]
+    pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
+}
+/// Stores the signed notice of a restore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreNoticePut {
+    /// The notice.
+    #[prost(message, optional, tag = "1")]
+    pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
+    /// The admin, for the audit log.
+    #[prost(string, tag = "2")]
+    pub actor: ::prost::alloc::string::String,
+    /// The way by which the request came, for the audit log.
+    #[prost(string, tag = "3")]
+    pub origin: ::prost::alloc::string::String,
 }
 /// Allows proposals of the commands of a level from here on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -823,6 +846,9 @@ pub struct ConsumerAck {
     /// The fetch whose entries are held for another `ack_wait_ms`; 0 = none. Known from level 7 on.
     #[prost(fixed64, tag = "4")]
     pub fetch_id: u64,
+    /// The history in which the entries were delivered; in another one the command changes nothing. Known from level 9 on.
+    #[prost(fixed64, optional, tag = "10")]
+    pub history: ::core::option::Option<u64>,
 }
 /// The answer to a command: the same on every replica.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1040,7 +1040,7 @@ pub struct Room {
     #[prost(uint64, tag = "18")]
     pub ids_reach_ms: u64,
     /// Changes when the cluster is restored from a backup or recovered from one node, which may have lost the room's
-    /// newest entries; 0 if that has never happened.
+    /// newest entries; 0 if that has never happened. See RestoreService.
     #[prost(fixed64, tag = "19")]
     pub history: u64,
 }
@@ -1198,6 +1198,9 @@ pub struct ReadRosterResponse {
     /// See Room.keyrings.
     #[prost(bool, tag = "4")]
     pub keyrings: bool,
+    /// The cluster's history (see RestoreService). Pages of different histories do not continue each other.
+    #[prost(fixed64, tag = "5")]
+    pub history: u64,
 }
 /// An epoch that began without a roster event: a member, or a device of a member, was revoked in the cluster. In a room
 /// with keyrings, every other change of a member's devices or status begins one too. Nodes report it unsigned; an
@@ -4266,6 +4269,10 @@ pub struct SealedBody {
     /// The session is not saved in the device's key store, so LastSealed ignores this message.
     #[prost(bool, tag = "8")]
     pub in_memory: bool,
+    /// For a session whose key travels in letters: the history in which it began, from ReadRosterResponse.history. Another
+    /// one than the cluster's is refused (EPOCH_STALE), because a restore may have lost the letters.
+    #[prost(fixed64, optional, tag = "9")]
+    pub history: ::core::option::Option<u64>,
 }
 /// The content of a sealed body. It repeats what nodes say around it, as Megolm covers only its own ciphertext.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4589,6 +4596,10 @@ pub struct SubscribeRequest {
     /// this field send one every 10 s.
     #[prost(uint32, tag = "5")]
     pub heartbeat_ms: u32,
+    /// The history in which the positions of `resume` were read (see RestoreService): that of the last Heartbeat.restore,
+    /// or 0 if an earlier stream began without one. Not set: the positions are taken as they are.
+    #[prost(fixed64, optional, tag = "6")]
+    pub history: ::core::option::Option<u64>,
 }
 /// An item of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4626,8 +4637,28 @@ pub struct CaughtUp {
     pub positions: ::prost::alloc::vec::Vec<RoomPosition>,
 }
 /// A heartbeat, see SubscribeRequest.heartbeat_ms.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Heartbeat {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Heartbeat {
+    /// Set in the first item of a stream if the cluster's history differs from SubscribeRequest.history, or from 0 if that
+    /// is not set.
+    #[prost(message, optional, tag = "1")]
+    pub restore: ::core::option::Option<Restore>,
+}
+/// The effect of restores on the positions of a subscription.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Restore {
+    /// The current history.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// Rooms that have lost entries which the subscriber has read. Each continues at the sequence given here, and not at
+    /// its position in `resume`.
+    #[prost(message, repeated, tag = "2")]
+    pub cuts: ::prost::alloc::vec::Vec<RoomPosition>,
+    /// Rooms of `resume` that the cluster does not have, or that the caller may not read (16 bytes each). Their positions
+    /// are void.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub missing_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
 /// Requests a range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchRangeRequest {
@@ -5567,6 +5598,9 @@ pub struct FetchResponse {
     /// The consumer's `ack_wait_ms`. Only set for a fetch with an id.
     #[prost(uint64, tag = "5")]
     pub ack_wait_ms: u64,
+    /// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
+    #[prost(fixed64, optional, tag = "10")]
+    pub history: ::core::option::Option<u64>,
 }
 /// Reports the results of messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5586,6 +5620,10 @@ pub struct AckRequest {
     /// Restarts `ack_wait_ms` for the messages that this fetch still holds. Send it while a slow answer is downloading.
     #[prost(fixed64, tag = "5")]
     pub fetch_id: u64,
+    /// FetchResponse.history of these messages. If the cluster was restored since, the request succeeds and changes nothing,
+    /// because the sequences may name other messages. Not set: no such check.
+    #[prost(fixed64, optional, tag = "10")]
+    pub history: ::core::option::Option<u64>,
 }
 /// Why a message failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12309,6 +12347,524 @@ pub mod backup_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.BackupService";
     impl<T> tonic::server::NamedService for BackupServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// The statement of the cluster's offline client authority that a restore has lost the changes of a period. Nodes cannot
+/// make one, so a device may rely on it to accept rosters and device lists that are older than those it has seen.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreNotice {
+    /// The history that the restore began.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// Start of the period, milliseconds since the Unix epoch: the time at which the backup began.
+    #[prost(uint64, tag = "2")]
+    pub lost_from_ms: u64,
+    /// End of the period, milliseconds since the Unix epoch: the time of the signature.
+    #[prost(uint64, tag = "3")]
+    pub lost_until_ms: u64,
+    /// One signature for each generation of the authority: ECDSA with P-256 and SHA-256, in ASN.1, over
+    /// "unibus/restore-notice/v1\0", the cluster's id, and the three numbers above as 8 bytes each, big-endian.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Requests the cut of a room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindCutRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// The history in which the caller has read the room, from Room.history.
+    #[prost(fixed64, tag = "2")]
+    pub history: u64,
+}
+/// The cut of a room.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindCutResponse {
+    /// The first sequence that may name another entry than in the caller's history; not set if there was no restore since.
+    /// It is never below the room's floor.
+    #[prost(uint64, optional, tag = "1")]
+    pub sequence: ::core::option::Option<u64>,
+    /// The current history.
+    #[prost(fixed64, tag = "2")]
+    pub history: u64,
+}
+/// Lists the restores.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRestoresRequest {}
+/// The restores of the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRestoresResponse {
+    /// The current history.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// The notices of those restores that have one, oldest first. Nodes do not verify them.
+    #[prost(message, repeated, tag = "2")]
+    pub notices: ::prost::alloc::vec::Vec<RestoreNotice>,
+}
+/// Stores a notice.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRestoreNoticeRequest {
+    /// The notice.
+    #[prost(message, optional, tag = "1")]
+    pub notice: ::core::option::Option<RestoreNotice>,
+}
+/// Done.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRestoreNoticeResponse {}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod restore_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Restores. A cluster that is restored from a backup, or recovered from one node, loses its newest changes and gives the
+    /// sequences of lost entries to new ones. Each restore begins a new *history*, which is identified by the time of the
+    /// restore in milliseconds since the Unix epoch; the history before the first restore is 0. A sequence that a client
+    /// keeps has a meaning only together with the history in which it was read.
+    #[derive(Debug, Clone)]
+    pub struct RestoreServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RestoreServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RestoreServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RestoreServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the sequence from which on a room differs from what it was in an earlier history.
+        pub async fn find_cut(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindCutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindCutResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.RestoreService/FindCut",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.RestoreService", "FindCut"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the current history, and the signed notices of all restores.
+        pub async fn list_restores(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRestoresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestoresResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.RestoreService/ListRestores",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.RestoreService", "ListRestores"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
+        /// to repeat.
+        pub async fn put_restore_notice(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PutRestoreNoticeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRestoreNoticeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.RestoreService/PutRestoreNotice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.RestoreService", "PutRestoreNotice"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod restore_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RestoreServiceServer.
+    #[async_trait]
+    pub trait RestoreService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the sequence from which on a room differs from what it was in an earlier history.
+        async fn find_cut(
+            &self,
+            request: tonic::Request<super::FindCutRequest>,
+        ) -> std::result::Result<tonic::Response<super::FindCutResponse>, tonic::Status>;
+        /// Returns the current history, and the signed notices of all restores.
+        async fn list_restores(
+            &self,
+            request: tonic::Request<super::ListRestoresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestoresResponse>,
+            tonic::Status,
+        >;
+        /// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
+        /// to repeat.
+        async fn put_restore_notice(
+            &self,
+            request: tonic::Request<super::PutRestoreNoticeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRestoreNoticeResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Restores. A cluster that is restored from a backup, or recovered from one node, loses its newest changes and gives the
+    /// sequences of lost entries to new ones. Each restore begins a new *history*, which is identified by the time of the
+    /// restore in milliseconds since the Unix epoch; the history before the first restore is 0. A sequence that a client
+    /// keeps has a meaning only together with the history in which it was read.
+    #[derive(Debug)]
+    pub struct RestoreServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RestoreServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RestoreServiceServer<T>
+    where
+        T: RestoreService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.RestoreService/FindCut" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindCutSvc<T: RestoreService>(pub Arc<T>);
+                    impl<
+                        T: RestoreService,
+                    > tonic::server::UnaryService<super::FindCutRequest>
+                    for FindCutSvc<T> {
+                        type Response = super::FindCutResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindCutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RestoreService>::find_cut(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindCutSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.RestoreService/ListRestores" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRestoresSvc<T: RestoreService>(pub Arc<T>);
+                    impl<
+                        T: RestoreService,
+                    > tonic::server::UnaryService<super::ListRestoresRequest>
+                    for ListRestoresSvc<T> {
+                        type Response = super::ListRestoresResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRestoresRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RestoreService>::list_restores(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRestoresSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.RestoreService/PutRestoreNotice" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutRestoreNoticeSvc<T: RestoreService>(pub Arc<T>);
+                    impl<
+                        T: RestoreService,
+                    > tonic::server::UnaryService<super::PutRestoreNoticeRequest>
+                    for PutRestoreNoticeSvc<T> {
+                        type Response = super::PutRestoreNoticeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PutRestoreNoticeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RestoreService>::put_restore_notice(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutRestoreNoticeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RestoreServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.RestoreService";
+    impl<T> tonic::server::NamedService for RestoreServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

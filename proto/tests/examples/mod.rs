@@ -222,13 +222,27 @@ pub fn commands() -> Vec<Command> {
         Command::AccessSettled(log::AccessSettled { principal: "bob".into(), version: 2 }),
         Command::EpochBumps(log::EpochBumps { user: "bob".into(), revocation: 3, room_ids: vec![id(1), id(2)] }),
         Command::RevocationSettled(log::RevocationSettled { user: "bob".into(), revocation: 3 }),
-        Command::Recovery(log::Recovery { node_id: 2, nodes: vec![] }),
+        Command::Recovery(log::Recovery { node_id: 2, ..Default::default() }),
+        Command::RestoreNoticePut(log::RestoreNoticePut {
+            notice: Some(restore_notice()),
+            actor: "alice".into(),
+            origin: "local socket of n1".into(),
+        }),
         Command::RoomForget(log::RoomForget { room_id: id(4) }),
         Command::RoomPurge(log::RoomPurge { room_id: id(4), user: "alice".into(), before_sequence: 7 }),
     ];
     commands.extend(keys::commands());
     commands.extend(consumers::commands());
     commands
+}
+
+pub fn restore_notice() -> unibus_proto::v1::RestoreNotice {
+    unibus_proto::v1::RestoreNotice {
+        history: AT,
+        lost_from_ms: AT - 1_000,
+        lost_until_ms: AT,
+        signatures: vec![hash(5)],
+    }
 }
 
 /// Commands with the fields that level 5 has added.
@@ -247,7 +261,10 @@ pub fn level_5() -> Vec<(&'static str, Command)> {
         ("tick-in-doubt", Command::Tick(log::Tick { in_doubt: true })),
         ("access-changed-rekeyed", Command::AccessChanged(told)),
         ("consumer-put-in-part", Command::ConsumerPut(consumers::put_in_part())),
-        ("recovery-on-new-nodes", Command::Recovery(log::Recovery { node_id: 1, nodes: vec![node()] })),
+        (
+            "recovery-on-new-nodes",
+            Command::Recovery(log::Recovery { node_id: 1, nodes: vec![node()], ..Default::default() }),
+        ),
         ("consumer-put-reset", Command::ConsumerPut(consumers::reset())),
         ("consumer-ack-reason", Command::ConsumerAck(consumers::failed())),
     ]

@@ -49,6 +49,18 @@ pub const PURGE_IGNORED: &str = "purge-ignored";
 /// Lets one-time keys survive a recovery, although they may have been handed out since.
 pub const KEYS_SURVIVE_RESTORE: &str = "keys-survive-restore";
 
+/// Resumes subscribers at their old positions after a restore.
+pub const CUT_IGNORED: &str = "cut-ignored";
+
+/// Accepts the acknowledgement of a job from before a restore, whose sequence may name another job.
+pub const LOST_JOB_ACKNOWLEDGED: &str = "lost-job-acknowledged";
+
+/// Gives the sequences of letters that a restore has lost to new letters.
+pub const LETTER_SEQUENCES_REUSED: &str = "letter-sequences-reused";
+
+/// Lets a device give keys to members whose removal a restore has lost.
+pub const LOST_REMOVAL_FORGOTTEN: &str = "lost-removal-forgotten";
+
 /// Accepts messages under a keyring that was made for an earlier roster, which a new member cannot open.
 pub const OLD_KEYRING_ACCEPTED: &str = "old-keyring-accepted";
 

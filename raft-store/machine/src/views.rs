@@ -69,8 +69,8 @@ impl<R: Rows> Machine<R> {
     /// A number that changes with each restore or recovery of the group; 0 before the first.
     pub fn history(&self) -> u64 {
         let row = self.group_row();
-        // Two restores of one backup have the same count, and differ by their time.
-        row.recoveries.wrapping_add(row.recovered_ms.wrapping_shl(16))
+        // A restore by a program below level 9 is only counted.
+        row.restores.last().map_or(row.recoveries, |restore| restore.history)
     }
 
     /// The cluster, once it is initialised (meta).

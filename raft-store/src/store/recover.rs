@@ -18,7 +18,7 @@ use crate::log::to_wal;
 use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
 use crate::wal::GroupLog;
 
-/// Writes the recovery entries. Called before Raft opens the log.
+/// Writes the recovery entries. Called before Raft opens the log, with the same `at_ms` for all groups.
 pub(super) async fn go_on_alone<E: Env>(log: &GroupLog<E>, identity: &Identity, at_ms: u64) -> io::Result<()> {
     let state = log.state();
     let last =
@@ -27,8 +27,8 @@ pub(super) async fn go_on_alone<E: Env>(log: &GroupLog<E>, identity: &Identity, 
     let node = identity.node;
     let members = BTreeMap::from([(node, Member { directory: identity.directory })]);
     let alone = Membership::new(vec![BTreeSet::from([node])], members).map_err(io::Error::other)?;
-    let recovery =
-        log::Proposal { at_ms, command: Some(Command::Recovery(Recovery { node_id: node.0, nodes: vec![] })) };
+    let recovery = Recovery { node_id: node.0, history: at_ms, ..Recovery::default() };
+    let recovery = log::Proposal { at_ms, command: Some(Command::Recovery(recovery)) };
     let payloads = [Payload::Membership(alone), Payload::Normal(Proposal(recovery.encode_to_vec().into()))];
     let entries = (last.index + 1..).zip(payloads);
     let entries = entries.map(|(index, payload)| to_wal(Entry { log_id: log_id(term, node, index), payload }));

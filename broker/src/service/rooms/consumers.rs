@@ -384,7 +384,7 @@ impl<E: Env> Service<E> {
     }
 
     async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<()> {
-        let AckRequest { mut settlements, mut reasons, fetch_id, .. } = request;
+        let AckRequest { mut settlements, mut reasons, fetch_id, history, .. } = request;
         let fetch_id = self.known_fetch_id(fetch_id);
         let waits = self.shards().feature_level() >= WAITS_LEVEL;
         for settlement in &mut settlements {
@@ -397,7 +397,7 @@ impl<E: Env> Service<E> {
         if !waits {
             reasons.clear();
         }
-        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id };
+        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id, history };
         self.shards().propose(asked.access.shard, Command::ConsumerAck(ack)).await.map(drop)
     }
 
@@ -453,7 +453,8 @@ impl<E: Env> Service<E> {
             batch.push(chunk.finish());
         }
         let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
-        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms })
+        let history = Some(self.history_of(access.shard)?);
+        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history })
     }
 
     async fn read_run(&self, access: &Access, run: &HandedOut, out: &mut ReadOut) -> Outcome<()> {

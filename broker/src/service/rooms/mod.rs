@@ -11,6 +11,7 @@ mod filters;
 mod keyrings;
 pub(super) mod messages;
 pub(super) mod quota;
+mod restores;
 pub(super) mod subscribe;
 
 use prost::Message;
@@ -161,7 +162,8 @@ impl<E: Env> Service<E> {
         let has_more_entries = check::cut(&mut entries, size, Message::encoded_len);
         let has_more_bumps = check::cut(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
-        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&access.row) })
+        let history = self.history_of(access.shard)?;
+        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&access.row), history })
     }
 
     /// Appends a signed event to the roster.

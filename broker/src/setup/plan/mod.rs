@@ -376,6 +376,8 @@ pub struct Origin<'a> {
 pub struct Draft {
     /// The plan.
     pub plan: Plan,
+    /// The authority that its clients trust.
+    pub client_authority: super::certs::Authority,
     hosts: Vec<Host>,
     staging: Staging,
     out: PathBuf,
@@ -432,7 +434,8 @@ pub fn draft(
     for ((host, node), key) in cluster.node.iter().zip(&plan.nodes).zip(&keys) {
         NewNode { plan: &plan, host, node, start }.write(staging.dir(), key, &authorities, now, tuning)?;
     }
-    Ok(Draft { plan, hosts: cluster.node.clone(), staging, out: out.into() })
+    let [_, client_authority] = authorities;
+    Ok(Draft { plan, client_authority, hosts: cluster.node.clone(), staging, out: out.into() })
 }
 
 fn new_cluster(rng: &impl Rng) -> ClusterId {

@@ -149,6 +149,11 @@ impl World {
             "EnrollmentService" => enrollment_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
             "KeyringService" => self.keyring_request(method, object),
+            "RestoreService" if method == "FindCut" => {
+                let room = Some(by_subject(&self.room(object).subject));
+                FindCutRequest { room, history: 0 }.encode_to_vec()
+            }
+            "RestoreService" => vec![],
             _ => panic!("{rpc}: no request is known for it"),
         };
         bytes.into()

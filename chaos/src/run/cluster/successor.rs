@@ -15,6 +15,7 @@ use super::{Cluster, DATA_DIR, Inner, Slot, State, joining_key, plan_node};
 use crate::clients::backups::Saved;
 use crate::sim::env::{SimEnv, SimRng};
 use crate::sim::filesystem::Filesystem;
+use crate::sim::grpc::authority_signature;
 use crate::sim::net::SimNet;
 
 const BACKUP_DIR: &str = "/backup";
@@ -69,6 +70,7 @@ impl Cluster {
         });
         let snapshots = read.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
         let config = StoreConfig { groups: planned.groups(), ..store.clone() };
-        restore::fill(planned, places, &config, snapshots).await
+        let backup_ms = saved.record.source.as_ref().map_or(0, |source| source.time_ms);
+        restore::fill(planned, places, &config, snapshots, backup_ms, |notice| Some(authority_signature(notice))).await
     }
 }

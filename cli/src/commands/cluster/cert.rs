@@ -27,6 +27,9 @@ const LOOK: Duration = Duration::from_millis(200);
 
 /// Runs a command of `cert`; the number is the exit code.
 pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
+    if let CertCommand::SignRestore(args) = command {
+        return super::restore_notice::sign(args, global, out).await.map(|()| Exit::Done.number());
+    }
     if let CertCommand::Rotate(args) = command {
         signer::check_plan(&args.plan)?;
         if uses_environment(global) {

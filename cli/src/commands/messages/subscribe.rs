@@ -56,7 +56,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
-        ended = pump.run(args) => ended,
+        ended = pump.run(args, out) => ended,
         () = after(is_bounded.then_some(global.timeout)) => Err(too_few(&pump.sink, args, global)),
         () = after(range.ends) => Ok(()),
         () = &mut stop => Err(Failure::interrupted()),
@@ -129,7 +129,7 @@ struct Pump {
 }
 
 impl Pump {
-    async fn run(&mut self, args: &SubArgs) -> Result<()> {
+    async fn run(&mut self, args: &SubArgs, out: Output) -> Result<()> {
         loop {
             let is_waiting = !self.messages.has_more();
             if is_waiting {
@@ -140,8 +140,15 @@ impl Pump {
             if is_waiting {
                 self.waits.over();
             }
-            let Some(next) = next else { return Ok(()) };
-            let (item, refusal) = next?;
+            let (item, refusal) = match next {
+                None => return Ok(()),
+                Some(Err(error)) if error.cut().is_some() => {
+                    self.sink.flush()?;
+                    out.warn_of_cut(&error.message);
+                    continue;
+                }
+                Some(next) => next?,
+            };
             if self.until_ms.is_some_and(|until| time_ms(&item) >= until) {
                 // Log time never decreases in a room; other rooms may still have messages to show.
                 if args.filter.as_subject().is_some() {

@@ -38,9 +38,11 @@ pub(super) struct Lease {
     pub(super) deliveries: u32,
 }
 
-/// Begins to extend the leases of messages of one room, and returns them in the same order.
-pub(super) fn begin(source: &Arc<Source>, fetched: &[Fetched], renewal_interval: Duration) -> Vec<Lease> {
+/// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
+pub(super) fn begin(source: &Arc<Source>, consumer: &Consumer, fetched: &[Fetched]) -> Vec<Lease> {
     let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
+    let renewal_interval = consumer.renewal_interval();
+    let history = consumer.history_of(first.sequence);
     let platform = source.platform();
     let deadline = platform.now().saturating_add(source.job_timeout);
     let (alive, dropped) = oneshot::channel();
@@ -48,7 +50,7 @@ pub(super) fn begin(source: &Arc<Source>, fetched: &[Fetched], renewal_interval:
         source: source.clone(),
         room_id: first.room_id,
         subject: first.subject.clone(),
-        consumer: source.client.consumer(first.room_id, source.name.clone()),
+        consumer: source.client.consumer(first.room_id, source.name.clone()).in_history(history),
         renewal_interval,
         deadlines: Mutex::new(fetched.iter().map(|fetched| (fetched.message.sequence, deadline)).collect()),
         renewing: tokio::sync::Mutex::default(),
@@ -123,13 +125,14 @@ impl Drop for Lease {
 }
 
 /// Groups leases by their consumers, and orders each group by sequence. A consumer has a room, a user and a name.
+/// Leases from before a restore of the cluster form groups of their own.
 pub(super) fn by_consumer(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
     leases.sort_by_key(|lease| lease.sequence);
     let mut consumers = BTreeMap::<_, Vec<Lease>>::new();
     for lease in leases {
         let source = &lease.batch.source;
         let consumer = (lease.room_id(), source.client.identity().handle.clone(), source.name.clone());
-        consumers.entry(consumer).or_default().push(lease);
+        consumers.entry((consumer, lease.batch.consumer.history_of(lease.sequence))).or_default().push(lease);
     }
     consumers.into_values().collect()
 }

@@ -156,7 +156,7 @@ impl Source {
             }
         };
         let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
-        let leases = lease::begin(&self, &fetched, consumer.renewal_interval());
+        let leases = lease::begin(&self, &consumer, &fetched);
         Ok(fetched.into_iter().zip(leases).collect())
     }
 

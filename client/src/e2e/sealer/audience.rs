@@ -88,7 +88,7 @@ impl<P: Platform> Sealer<P> {
         let shown: BTreeMap<&str, &AudienceMember> =
             answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
         let mut members = Vec::new();
-        for (user, fingerprint) in state.rosters[&room].members() {
+        for (user, fingerprint) in state.rosters[&room].readers() {
             members.extend(self.shown_member(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
         }
         let mut admitted = self.admit(room, known, members).await?;

@@ -133,9 +133,9 @@ impl<P: Platform> Sealer<P> {
         let devices = self.devices(&identity.handle).await?;
         let devices = devices.filter(|devices| devices.fingerprint == sha256(identity.user_key.as_bytes()));
         let mut readers = Vec::new();
-        if let Some(devices) = devices {
+        if let Some(mut devices) = devices {
             let replaced = self.replaced_key(&identity.handle).await?;
-            self.meet(&known, std::slice::from_ref(&devices), replaced.as_ref()).await?;
+            self.meet(&known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
             readers = devices.readers(identity.user_key.as_bytes())?;
         }
         readers.into_iter().find(|reader| reader.device == device).ok_or_else(|| {

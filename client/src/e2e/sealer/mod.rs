@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ mod questions;
 mod reading;
 mod recipients;
 mod rosters;
+mod saved;
 mod sharing;
 mod tickets;
 mod upkeep;
@@ -65,6 +67,8 @@ struct Shared {
     store: OnceLock<Store>,
     /// The stored keyring with which this device writes in each room.
     writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<Writer>>>,
+    /// The newest history of the cluster in which this program has read a roster.
+    history: AtomicU64,
 }
 
 /// The reason why a room is looked up.
@@ -94,6 +98,8 @@ struct State {
     /// Inbound sessions, by [`reading::session_name`].
     openings: BTreeMap<Vec<u8>, InboundSession>,
     tickets: Tickets,
+    /// The backup of the cluster whose messages this sealer opens.
+    saved: Option<saved::Saved>,
     /// The range of places that was read of each room without a gap: the first and the last.
     passed: BTreeMap<RoomId, (u64, u64)>,
     /// The last message that this program sealed for each room: its session and its index.
@@ -138,7 +144,13 @@ impl<P: Platform> Sealer<P> {
     }
 
     fn of(client: Client<P>, keys: KeyStore, trust: Trust) -> Self {
-        let shared = Shared { keys, trust, store: OnceLock::new(), writers: parking_lot::Mutex::default() };
+        let shared = Shared {
+            keys,
+            trust,
+            store: OnceLock::new(),
+            writers: parking_lot::Mutex::default(),
+            history: AtomicU64::new(0),
+        };
         Self { client, shared: Arc::new(shared), state: Arc::default() }
     }
 

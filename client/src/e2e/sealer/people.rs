@@ -1,6 +1,7 @@
 //! The users that this device has met, and how far their keys are trusted.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use unibus_proto::id::{DeviceId, Handle};
 
@@ -37,11 +38,12 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Updates the known state of users; an error if it contradicts what was `known` before their devices were read.
-    /// `replaced` is accepted only if the room's admins have signed the new key as well.
+    /// `replaced` is accepted only if the room's admins have signed the new key as well. Leaves out live devices
+    /// whose end a restore has lost.
     pub(super) async fn meet(
         &self,
         known: &BTreeMap<Handle, Acquaintance>,
-        users: &[Devices],
+        users: &mut [Devices],
         replaced: Option<&ReplacedKey>,
     ) -> Result<(), Error> {
         let mut changed = Vec::new();
@@ -56,7 +58,16 @@ impl<P: Platform> Sealer<P> {
                 let found = error.message.split(". Either").next().unwrap_or_default();
                 return Err(Error::new(ErrorCode::Corrupt, format!("{found}, according to the trust file. {REMEDY}")));
             }
-            let person = Acquaintance::meet(before.cloned().filter(is_comparable), devices, now_ms)?;
+            let comparable = before.cloned().filter(is_comparable);
+            let person = match Acquaintance::meet(comparable.clone(), devices, now_ms) {
+                Ok(person) => person,
+                Err(_) => {
+                    let notices = self.client.restore_notices().await?;
+                    Acquaintance::meet(comparable.map(|before| before.release(&notices)), devices, now_ms)?
+                }
+            };
+            let person = person.confirm(self.shared.history.load(Ordering::Relaxed));
+            devices.exclude_ended(&person);
             if before != Some(&person) {
                 changed.push((&devices.user, person));
             }

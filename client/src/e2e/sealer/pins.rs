@@ -1,5 +1,6 @@
 //! The room that each subject stands for. A subject that once stood for an encrypted room must stand for the same one,
-//! until an admin of that room signs its removal or its successor. Otherwise a node could redirect secrets.
+//! until an admin of that room signs its removal or its successor, or a signed notice says that a restore has lost
+//! the room. Otherwise a node could redirect secrets.
 
 use std::collections::BTreeMap;
 
@@ -114,12 +115,14 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
-    /// later. A former member is not shown the removal. Returns whether the room was forgotten.
+    /// later. A former member is not shown the removal. A room that a restore has lost is forgotten too. Returns whether
+    /// the room was forgotten.
     async fn replace(&self, state: &mut State, subject: &str, old: RoomId, new: RoomId) -> Result<bool, Error> {
         let mut is_replaced = self.is_removed(state, old).await?;
         if !is_replaced && let Some(lineage) = self.read(|records| rosters::lineage(records, old)).await? {
             is_replaced = self.is_successor(state, subject, new, &lineage).await?;
         }
+        is_replaced = is_replaced || self.is_lost(old).await?;
         if is_replaced {
             self.let_go(state, subject, old).await?;
         }
@@ -208,10 +211,11 @@ impl<P: Platform> Sealer<P> {
         let known = self.acquaintances(pinned_keys.keys()).await?;
         for (user, fingerprints) in &pinned_keys {
             // A key that no room has signed gets no room keys, so it needs no pin.
-            let Some(devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint)) else {
+            let Some(mut devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint))
+            else {
                 continue;
             };
-            self.meet(&known, std::slice::from_ref(&devices), self.replaced_key(user).await?.as_ref()).await?;
+            self.meet(&known, std::slice::from_mut(&mut devices), self.replaced_key(user).await?.as_ref()).await?;
             trust.pin_user(&devices);
         }
         Ok(trust)

@@ -307,7 +307,7 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// The room's session, unless it is too old or a device that is not `live` may have its key.
+    /// The room's session, unless it is too old, from before a restore, or a device that is not `live` may have its key.
     fn usable_session(
         &self,
         records: &Records<'_, P>,
@@ -319,6 +319,7 @@ impl<P: Platform> Sealer<P> {
         let sealing = OutboundSession::load(records, room)?;
         let fits_keyring = |sealing: &OutboundSession| !roster.uses_keyrings() || sealing.began_under(&roster.head());
         Ok(sealing
+            .filter(|sealing| sealing.history == roster.history())
             .filter(|sealing| sealing.is_young(now_ms) && sealing.holds(roster.epoch(), live) && fits_keyring(sealing)))
     }
 
@@ -344,10 +345,12 @@ impl<P: Platform> Sealer<P> {
         let keyring_id = keyring.map(|keyring| Bytes::copy_from_slice(&keyring.id())).unwrap_or_default();
         let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
         let in_memory = !attempt.is_main;
+        let history = Some(sealing.history);
         attempt.sealed.extend(chunk.iter().map(|job| {
             let Message { headers, body } = job.outgoing.message.clone();
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
-            let sealed = SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, ..sealed };
+            let sealed =
+                SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, history, ..sealed };
             (job.outgoing.with_body(sealed.encode_to_vec()), *job)
         }));
 
@@ -391,8 +394,8 @@ fn session_id<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Opt
 }
 
 /// The state of a room that nodes compare seals with.
-fn generation(roster: &Roster) -> (u64, Option<Bytes>) {
-    (roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
+fn generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
+    (roster.history(), roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
 }
 
 /// The error for a message that was sealed too often.

@@ -118,9 +118,14 @@ impl<P: Platform> Sealer<P> {
             // By id, because the subject may stand for another room by now.
             let subject =
                 message.subject.parse().map_err(|error| Error::new(ErrorCode::Invalid, format!("{error}")))?;
-            let room = Room { room_id: message.room_id.to_bytes(), ..self.client.room(message.room_id).await? };
-            if self.resolve_for(&subject, &room, Purpose::Read).await?.is_none() {
-                return Ok(Opened { message, refusal: None, is_plain: true });
+            match self.client.room(message.room_id).await {
+                Ok(room) => {
+                    let room = Room { room_id: message.room_id.to_bytes(), ..room };
+                    if self.resolve_for(&subject, &room, Purpose::Read).await?.is_none() {
+                        return Ok(Opened { message, refusal: None, is_plain: true });
+                    }
+                }
+                Err(error) => self.load_saved_roster(message.room_id, error).await?,
             }
             state = self.state.lock().await;
         }
@@ -198,7 +203,11 @@ impl<P: Platform> Sealer<P> {
             }
             self.get_ready(state).await?;
             if is_read {
-                let refusal = self.ask(state, message, id).await?;
+                // Letters are sent only between the members of a room that exists.
+                let refusal = match state.is_only_saved(message.room_id) {
+                    true => Refusal::KeyPending,
+                    false => self.ask(state, message, id).await?,
+                };
                 state.absent.insert(id.to_vec(), Absent { at: now, was_due: is_due, refusal });
                 return Ok(Some(refusal));
             }

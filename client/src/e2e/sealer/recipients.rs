@@ -50,7 +50,7 @@ impl<P: Platform> Sealer<P> {
     /// The live devices of the room's members, as each member has signed them.
     pub(super) async fn recipients(&self, state: &mut State, room: RoomId) -> Result<Vec<Recipient>, Error> {
         self.read_roster(state, room).await?;
-        let members = state.rosters[&room].members();
+        let members = state.rosters[&room].readers();
         // Before nodes are asked: a later device list that another program saves meanwhile is no sign of a lie.
         let known = self.acquaintances(members.iter().map(|(user, _)| user)).await?;
         let found = members.into_iter().map(|(user, fingerprint)| self.member(user, fingerprint));
@@ -71,15 +71,15 @@ impl<P: Platform> Sealer<P> {
             members.into_iter().partition(|member| member.is_pinned && member.replaced.is_none());
 
         let mut admitted: Vec<Devices> = usual.into_iter().map(|member| member.devices).collect();
-        self.meet(known, &admitted, None).await?;
+        self.meet(known, &mut admitted, None).await?;
 
-        for Member { devices, is_pinned, replaced } in others {
+        for Member { mut devices, is_pinned, replaced } in others {
             let replaced = match replaced {
                 Some(replaced) => self.note_replaced(&devices.user, replaced).await?,
                 None => None,
             };
             if is_pinned {
-                self.meet(known, std::slice::from_ref(&devices), replaced.as_ref()).await?;
+                self.meet(known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
                 admitted.push(devices);
             } else if replaced.is_none() {
                 return Err(other_key(&devices.user));
@@ -117,13 +117,15 @@ impl<P: Platform> Sealer<P> {
         room: RoomId,
         user: &str,
     ) -> Result<Vec<Recipient>, Error> {
-        let members = state.rosters.get(&room).map(Roster::members).unwrap_or_default();
+        let members = state.rosters.get(&room).map(Roster::readers).unwrap_or_default();
         let Some((user, fingerprint)) = members.into_iter().find(|(member, _)| member.as_str() == user) else {
             return Ok(Vec::new());
         };
-        let Some(Member { devices, is_pinned, replaced }) = self.member(user, fingerprint).await? else {
+        let known = self.acquaintances([&user]).await?;
+        let Some(Member { mut devices, is_pinned, replaced }) = self.member(user, fingerprint).await? else {
             return Ok(Vec::new());
         };
+        known.values().for_each(|known| devices.exclude_ended(known));
         match (is_pinned, replaced) {
             (true, _) => Ok(live(room, devices).collect()),
             (false, Some(_)) => Ok(Vec::new()),

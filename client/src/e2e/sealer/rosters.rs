@@ -6,6 +6,12 @@
 //! gains no reader, and a restore from a backup that lacks them locks nobody out.
 //!
 //! A hash that the store lacks, such as one that an earlier release did not write, is trusted at first sight.
+//!
+//! A signed notice of a restore sets the anchor back along its [`Trail`]. The store also has the memberships whose end
+//! this device has seen, so that a member whom the restore brings back is given no keys.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -16,9 +22,10 @@ use super::{Sealer, State};
 use crate::e2e::outbound::OutboundSession;
 use crate::e2e::roster::{Lineage, Roster};
 use crate::e2e::store::Records;
+use crate::e2e::trail::{Trail, is_in_period};
 use crate::e2e::trust_file::PinnedRoom;
 use crate::transport::platform::Platform;
-use crate::{Error, ErrorCode};
+use crate::{Error, ErrorCode, HistoryCut};
 
 /// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
 #[derive(Clone, Debug)]
@@ -31,8 +38,8 @@ pub struct RestoredRoster {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// The roster that nodes show for an encrypted room, if this device refuses it because changes are missing.
-    /// Changes nothing. A roster with another creation is an error, since no restore explains it.
+    /// The roster that nodes show for an encrypted room, if this device refuses it or some of its members because
+    /// changes are missing. Changes nothing. A roster with another creation is an error, since no restore explains it.
     pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
         let known: Option<String> = self.read(|records| records.get(&room_place(subject.as_str()))).await?;
         let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
@@ -42,7 +49,9 @@ impl<P: Platform> Sealer<P> {
         self.fetch_events(room, &mut roster, None).await?;
         seen.check_creation(room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
-        Ok(seen.is_ahead_of(&roster).then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
+        roster.note_ended(&seen.ended);
+        let lacks_changes = seen.is_ahead_of(&roster) || !roster.excluded().is_empty();
+        Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
     }
 
     /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now
@@ -53,6 +62,7 @@ impl<P: Platform> Sealer<P> {
         self.retire_unless_for(roster.room, None);
         self.change(|records| {
             records.put(&anchor_place(roster.room), &roster.anchor);
+            records.remove(&ended_place(roster.room));
             // The session's certificate may name a lost event, and readers would refuse its messages.
             records.remove(&OutboundSession::place(roster.room));
             Ok(())
@@ -75,6 +85,9 @@ impl<P: Platform> Sealer<P> {
         room: RoomId,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
+        if state.is_only_saved(room) {
+            return Ok(());
+        }
         if let Some(roster) = state.rosters.get_mut(&room) {
             self.fetch_events(room, roster, page).await?;
             return self.check_roster(state, room, None).await;
@@ -84,17 +97,22 @@ impl<P: Platform> Sealer<P> {
         self.check_roster(state, room, Some(roster)).await
     }
 
+    /// Adds the events that follow a roster. After a restore it replaces the roster, but only by a complete one.
     async fn fetch_events(
         &self,
         room: RoomId,
         roster: &mut Roster,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
-        let mut is_complete = page.map(|page| roster.take_page(page)).transpose()?.unwrap_or_default();
-        while !is_complete {
-            let page = self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?;
-            is_complete = roster.take_page(page)?;
+        if !self.fetch_pages(room, roster, page).await? {
+            let mut restored = Roster::new(room, self.client.cluster_id());
+            if !self.fetch_pages(room, &mut restored, None).await? {
+                let message = format!("roster of room {room}: the cluster was restored while it was read; try again");
+                return Err(Error::new(ErrorCode::Overloaded, message));
+            }
+            *roster = restored;
         }
+        self.shared.history.fetch_max(roster.history(), Ordering::Relaxed);
         let empty = || {
             format!(
                 "roster of room {room}: found no event in the membership history that the node returned, although \
@@ -105,6 +123,27 @@ impl<P: Platform> Sealer<P> {
         roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
     }
 
+    /// Adds pages to a roster, and returns false if one of them belongs to another history of the cluster.
+    async fn fetch_pages(
+        &self,
+        room: RoomId,
+        roster: &mut Roster,
+        mut sent: Option<ReadRosterResponse>,
+    ) -> Result<bool, Error> {
+        loop {
+            let page = match sent.take() {
+                Some(page) => page,
+                None => self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?,
+            };
+            if !roster.is_continued_by(&page) {
+                return Ok(false);
+            }
+            if roster.take_page(page)? {
+                return Ok(true);
+            }
+        }
+    }
+
     /// Compares the `new` roster, or else the one in `state`, with the store, and saves its hashes. After an error,
     /// `state` has no roster of the room.
     pub(super) async fn check_roster(&self, state: &mut State, room: RoomId, new: Option<Roster>) -> Result<(), Error> {
@@ -112,15 +151,18 @@ impl<P: Platform> Sealer<P> {
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
         let mut seen = self.read(|records| Seen::load(records, room)).await?;
+        let mut read_in = None;
         loop {
-            self.compare_roster(room, &mut roster, &seen).await?;
-            let found = Seen { creation: roster.creation(), anchor: roster.anchor(), lineage: Some(roster.lineage()) };
+            let trail = self.compare_roster(room, &mut roster, &seen).await?;
+            let is_released = trail != seen.trail;
+            let found = seen.after(&mut roster, trail, self.client.core.platform.wall_ms());
             // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
-            if (found.anchor == compared && found.anchor != seen.anchor) || found == seen {
+            if (found.anchor == compared && found.anchor != seen.anchor && !is_released) || found == seen {
                 break;
             }
             let saved = self.change(|records| found.replace(records, room, &seen)).await?;
             if saved == seen {
+                read_in = seen.anchor.map(|_| seen.trail.history()).filter(|history| *history < roster.history());
                 break;
             }
             seen = saved;
@@ -128,28 +170,63 @@ impl<P: Platform> Sealer<P> {
         state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
         self.retire_unless_for(room, Some(&roster));
         state.rosters.insert(room, roster);
+        if let Some(history) = read_in {
+            self.report_cut(room, &state.rosters[&room], history).await;
+        }
         Ok(())
     }
 
-    /// Refuses a roster that contradicts what was `seen`, or lacks a part of it.
-    async fn compare_roster(&self, room: RoomId, roster: &mut Roster, seen: &Seen) -> Result<(), Error> {
+    /// Tells the client's watchers where a restore has cut a room that this device last used in an earlier history.
+    async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
+        // The room may have been removed, and the news is no reason to fail the call that has found it.
+        let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
+        let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
+        tracing::warn!("{cut}");
+        self.client.core.cuts.emit(cut);
+    }
+
+    /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this
+    /// device has not seen it since the restore.
+    pub(super) async fn is_lost(&self, room: RoomId) -> Result<bool, Error> {
+        let seen = self.read(|records| Seen::load(records, room)).await?;
+        let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
+        let mut notices = self.client.restore_notices().await?;
+        notices.retain(|notice| is_in_period(notice, created_ms));
+        Ok(seen.trail.release(&notices).is_some_and(|rest| rest.pin().is_none()))
+    }
+
+    /// Refuses a roster from a backup of the cluster whose creation is not the one that this device has seen.
+    pub(super) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
+        self.read(|records| Seen::load(records, room)).await?.check_creation(room, roster)
+    }
+
+    /// Refuses a roster that contradicts what was `seen`, or lacks a part of it that no notice releases. Returns the trail
+    /// of the anchors that still hold.
+    async fn compare_roster(&self, room: RoomId, roster: &mut Roster, seen: &Seen) -> Result<Trail<[u8; 32]>, Error> {
         seen.check_creation(room, roster)?;
         if seen.is_ahead_of(roster) {
             // Another program of this device may have read the roster later than this one. Reads are linearizable,
             // so even a lagging node must show the anchor this time.
             self.fetch_events(room, roster, None).await?;
+            // The roster was replaced if nodes now name another history.
+            self.shared.trust.check_roster(room, roster)?;
+            seen.check_creation(room, roster)?;
         }
-        if seen.is_ahead_of(roster) {
+        if !seen.is_ahead_of(roster) {
+            return Ok(seen.trail.clone());
+        }
+
+        let rest = seen.trail.release(&self.client.restore_notices().await?);
+        rest.filter(|rest| rest.pin().is_none_or(|anchor| roster.contains(&anchor))).ok_or_else(|| {
             let subject = roster.subject();
             let message = format!(
                 "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
                  seen before, such as a member's removal, so nothing was sent. Either a node lies (it is faulty or \
-                 compromised), or the cluster was restored from a backup. Ask an admin of the cluster, and only if \
-                 they confirm a restore, run: unibusctl room accept-restore {subject}"
+                 compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster, \
+                 and only if they confirm a restore, run: unibusctl room accept-restore {subject}"
             );
-            return Err(Error::new(ErrorCode::Corrupt, message));
-        }
-        Ok(())
+            Error::new(ErrorCode::Corrupt, message)
+        })
     }
 }
 
@@ -172,16 +249,36 @@ struct Seen {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
     lineage: Option<Lineage>,
+    /// The anchors over time.
+    trail: Trail<[u8; 32]>,
+    /// The memberships that have ended.
+    ended: BTreeSet<u64>,
 }
 
 impl Seen {
     fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
         let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
+        let anchor = hash(anchor_place(room))?;
         Ok(Self {
             creation: hash(creation_place(room))?,
-            anchor: hash(anchor_place(room))?,
+            anchor,
             lineage: lineage(records, room)?,
+            trail: records.get::<Trail<_>>(&trail_place(room))?.unwrap_or_default().of(anchor),
+            ended: records.get(&ended_place(room))?.unwrap_or_default(),
         })
+    }
+
+    /// The hashes after a roster was accepted, given the `trail` of the anchors that still hold. Tells the roster which
+    /// memberships have ended.
+    fn after(&self, roster: &mut Roster, trail: Trail<[u8; 32]>, now_ms: u64) -> Self {
+        let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.learn(anchor, now_ms));
+        Self {
+            creation: roster.creation(),
+            anchor: roster.anchor(),
+            lineage: Some(roster.lineage()),
+            trail: trail.confirm(roster.history()),
+            ended: roster.note_ended(&self.ended),
+        }
     }
 
     /// Saves these hashes unless another program has changed them since they were `expected`. Returns those that the
@@ -192,6 +289,10 @@ impl Seen {
             records.put(&creation_place(room), &self.creation);
             records.put(&anchor_place(room), &self.anchor);
             records.put(&lineage_place(room), &self.lineage);
+            records.put(&trail_place(room), &self.trail);
+            if self.ended != saved.ended {
+                records.put(&ended_place(room), &self.ended);
+            }
         }
         Ok(saved)
     }
@@ -213,11 +314,12 @@ impl Seen {
     }
 }
 
-/// Removes the hashes of a room that was removed.
+/// Removes the hashes of a room that was removed. Its ended memberships stay, because a restore may bring the room back.
 pub(super) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_place(room));
     records.remove(&anchor_place(room));
     records.remove(&lineage_place(room));
+    records.remove(&trail_place(room));
 }
 
 /// The newest anchor that this device has seen in a room's roster.
@@ -231,7 +333,7 @@ pub(super) fn pin_of<P: Platform>(
     subject: &str,
     room: RoomId,
 ) -> Result<Option<PinnedRoom>, Error> {
-    let Seen { creation: Some(creation), anchor: Some(anchor), lineage } = Seen::load(records, room)? else {
+    let Seen { creation: Some(creation), anchor: Some(anchor), lineage, .. } = Seen::load(records, room)? else {
         return Ok(None);
     };
     Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
@@ -254,4 +356,14 @@ fn creation_place(room: RoomId) -> String {
 /// The record of the newest anchor that this device has seen in a room's roster.
 fn anchor_place(room: RoomId) -> String {
     format!("anchor/{room}")
+}
+
+/// The record of the earlier anchors.
+fn trail_place(room: RoomId) -> String {
+    format!("anchors/{room}")
+}
+
+/// The record of the memberships whose end this device has seen.
+fn ended_place(room: RoomId) -> String {
+    format!("ended/{room}")
 }

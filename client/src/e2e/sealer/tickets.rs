@@ -10,8 +10,8 @@ use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 
 use super::reading::session_name;
 use super::{Sealer, State};
+use crate::e2e::Refusal;
 use crate::e2e::keyring::{Keyring, Locked};
-use crate::e2e::{Refusal, SavedKeys};
 use crate::transport::platform::Platform;
 use crate::{Error, Received, RoomKey};
 
@@ -36,7 +36,6 @@ pub(super) struct Tickets {
     sessions: VecDeque<Vec<u8>>,
     opened: usize,
     has_dropped: bool,
-    saved: Option<Arc<SavedKeys>>,
 }
 
 impl State {
@@ -67,12 +66,6 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// A [fork](Self::fork) that also finds keys in a backup of the cluster.
-    pub(crate) fn with_saved_keys(&self, saved: Arc<SavedKeys>) -> Self {
-        let state = State { tickets: Tickets { saved: Some(saved), ..Tickets::default() }, ..State::default() };
-        Self { state: Arc::new(state.into()), ..self.fork() }
-    }
-
     /// Loads the session of a message from its ticket, or returns the reason why that is not possible.
     pub(super) async fn open_ticket(
         &self,
@@ -80,7 +73,7 @@ impl<P: Platform> Sealer<P> {
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
-        let found = self.find_ticket(&mut state.tickets, message, sealed).await?;
+        let found = self.find_ticket(state, message, sealed).await?;
         Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
     }
 
@@ -119,11 +112,13 @@ impl<P: Platform> Sealer<P> {
     /// The keyring and the ticket of a message, from memory and the message itself, or else from nodes.
     async fn find_ticket(
         &self,
-        tickets: &mut Tickets,
+        state: &mut State,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
         let Ok(id) = <[u8; 32]>::try_from(&sealed.keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
+        let is_only_saved = state.is_only_saved(message.room_id);
+        let tickets = &mut state.tickets;
         let known = tickets.keyrings.get(&id).cloned();
         if let Some(known) = known.clone().filter(|_| !sealed.ticket.is_empty()) {
             return Ok(Ok((known, sealed.ticket.clone())));
@@ -138,9 +133,9 @@ impl<P: Platform> Sealer<P> {
             keyring_id: sealed.keyring_id.clone(),
             session_id: if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() },
         };
-        let mut answer = self.client.keyring(request).await?;
-        if let Some(saved) = &tickets.saved {
-            saved.complete(&mut answer, self.client.identity(), &id, &sealed.session_id);
+        let mut answer = if is_only_saved { Default::default() } else { self.client.keyring(request).await? };
+        if let Some(saved) = &state.saved {
+            saved.keys.complete(&mut answer, self.client.identity(), &id, &sealed.session_id);
         }
         let ticket = if sealed.ticket.is_empty() { answer.ticket } else { sealed.ticket.clone() };
         let keyring = match (known, &answer.keyring) {

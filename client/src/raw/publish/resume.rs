@@ -142,6 +142,15 @@ impl<P: Platform> Core<P> {
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));
         }
+        // The backup has the earlier producers of the run if it has this one.
+        if next == 1 && point.before > 0 && room.history > point.opened_ms {
+            let message = format!(
+                "publish to {}: the interrupted publish cannot be resumed, because the cluster was restored since, and may \
+                 have lost any of its first {} messages. Check the room before you publish them again",
+                room.subject, point.before
+            );
+            return Err(Error::new(ErrorCode::UnknownProducer, message));
+        }
         Ok(next)
     }
 }

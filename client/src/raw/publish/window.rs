@@ -356,7 +356,8 @@ impl Window {
             ErrorCode::OutOfOrder if reject.expected < sent.open => {
                 let message = format!(
                     "publish: the node asks for this producer's message number {}, although it has already answered \
-                     number {}, so it has lost track of this producer; open a new publisher to continue",
+                     number {}, so the cluster has lost messages of this producer, as in a restore from a backup; open a \
+                     new publisher to continue",
                     reject.expected,
                     sent.open - 1
                 );

@@ -8,6 +8,9 @@
 //! Messages of ephemeral rooms are delivered live or never, and reach the subscriber reliably only after
 //! [`Item::CaughtUp`]. A change of node may miss some and delivers none twice (`seen`).
 //!
+//! **Restores.** The next node is also told the cluster's history in which the positions were read. If a restore has lost
+//! entries that were delivered, the subscription returns an error with the [cut](Error::cut), and goes on from there.
+//!
 //! **Until the end.** Before subscribing, the client asks the cluster for the head of each room. The subscription
 //! ends when a node has delivered everything that it knows *and* each room has reached that head: a lagging node, or
 //! a failover half way, never makes it end early. Messages that were stored meanwhile may be delivered too.
@@ -171,7 +174,7 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> Subscription<P> {
-    /// The next item. `None` after an error or the end.
+    /// The next item. `None` after the end, and after any error but that of a [cut](Error::cut).
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         loop {
             if let Some(item) = self.received() {
@@ -196,7 +199,7 @@ impl<P: Platform> Subscription<P> {
             return None;
         }
         let item = self.track.take(&mut self.queue)?;
-        self.failed = item.is_err();
+        self.failed = item.as_ref().is_err_and(|error| error.cut().is_none());
         Some(item)
     }
 
@@ -256,8 +259,10 @@ impl<P: Platform> Subscription<P> {
                 checked.and_then(|()| self.track.accept_ephemeral(batch, &mut self.queue))
             }
             Some(Wire::CaughtUp(caught_up)) => self.track.catch_up(caught_up, &mut self.queue),
+            Some(Wire::Heartbeat(v1::Heartbeat { restore: Some(restore) })) => self.note_restore(restore),
             Some(Wire::Heartbeat(_)) | None => Ok(()),
         };
+        self.track.note_response();
         match accepted {
             Ok(()) => {
                 self.note_progress();
@@ -269,6 +274,14 @@ impl<P: Platform> Subscription<P> {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn note_restore(&mut self, restore: v1::Restore) -> Result<(), Error> {
+        if self.track.accept_restore(restore, &mut self.queue)? {
+            // The heads of the earlier history may never be reached.
+            self.ends.clear();
+        }
+        Ok(())
     }
 
     /// Returns whether to ask another node for entries that this one has lost or omitted.

@@ -10,7 +10,7 @@ use unibus_proto::delivery::{entry_at, sequence_of};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{CaughtUp, DeliveryBatch, RoomPosition, SubscribeRequest};
+use unibus_proto::v1::{CaughtUp, DeliveryBatch, Restore, RoomPosition, SubscribeRequest};
 
 use super::Start;
 use super::entry::{Run, malformed};
@@ -27,12 +27,16 @@ pub(super) enum Queued {
     Run(Run),
     /// The end of history.
     CaughtUp,
+    /// The news that a restore has lost entries before this one.
+    Cut(Error),
 }
 
 /// The positions of a subscription.
 pub(super) struct Track {
     start: Start,
     next: BTreeMap<RoomId, u64>,
+    /// The cluster's history in which the positions were read; `None` until a node has responded.
+    history: Option<u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
     caught_up: bool,
@@ -44,8 +48,8 @@ pub(super) struct Track {
 impl Track {
     pub fn new(start: Start, resume: &BTreeMap<RoomId, Sequence>) -> Self {
         let next = resume.iter().map(|(&room, sequence)| (room, sequence.0)).collect();
-        let (subjects, user, seen) = (BTreeMap::new(), Arc::default(), Seen::default());
-        Self { start, next, subjects, caught_up: false, user, seen }
+        let subjects = BTreeMap::new();
+        Self { start, next, history: None, subjects, caught_up: false, user: Arc::default(), seen: Seen::default() }
     }
 
     /// The request for the next node.
@@ -60,7 +64,42 @@ impl Track {
             resume: resume.map(position).collect(),
             until_end,
             heartbeat_ms: 0,
+            history: self.history,
         }
+    }
+
+    /// Records a response of a node. One that knows of a restore says so before anything else.
+    pub fn note_response(&mut self) {
+        self.history.get_or_insert(0);
+    }
+
+    /// Moves positions back to where a restore has cut their rooms, and queues the news. Returns whether the subscription
+    /// began in another history.
+    pub fn accept_restore(&mut self, restore: Restore, queue: &mut Queue) -> Result<bool, Error> {
+        if self.history.replace(restore.history).is_none_or(|known| known == restore.history) {
+            return Ok(false);
+        }
+        for RoomPosition { room_id, next_sequence: cut } in restore.cuts {
+            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            let Some(next) = self.next.get_mut(&room).filter(|next| cut < **next) else { continue };
+            let last = std::mem::replace(next, cut) - 1;
+            let name = self.subjects.get(&room).map_or_else(|| room.to_string(), ToString::to_string);
+            let message = format!(
+                "room {name}: the cluster was restored, and has lost the entries from sequence {cut} on, of which this \
+                 subscription had reached {last}; new entries get those sequences again, so read on from sequence {cut}"
+            );
+            queue.push_back(Queued::Cut(Error::of_cut(cut, message)));
+        }
+        for room_id in restore.missing_room_ids {
+            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
+            let message = format!(
+                "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
+                 room that appears under this subject is read from its beginning"
+            );
+            queue.push_back(Queued::Cut(Error::of_cut(0, message)));
+        }
+        Ok(true)
     }
 
     /// Checks a room's subject, which never changes and which the filter must select: otherwise a node could pass off
@@ -180,6 +219,11 @@ impl Track {
                     queue.pop_front();
                     Ok(Item::CaughtUp)
                 }
+                Queued::Cut(cut) => {
+                    let cut = cut.clone();
+                    queue.pop_front();
+                    Err(cut)
+                }
             };
             let is_repeated =
                 matches!(&item, Ok(Item::Message(message)) if message.ephemeral && self.seen.is_repeated(message));
@@ -225,6 +269,24 @@ fn consecutive(chunk: &[u8], mut at: usize, mut next: u64) -> Result<(usize, u64
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restore_moves_positions_only_back_and_says_so() {
+        let [behind, ahead, lost] = [1, 2, 3].map(|room| RoomId([room; 16]));
+        let mut track = Track::new(Start::Latest, &[behind, ahead, lost].map(|room| (room, Sequence(9))).into());
+        let mut queue = Queue::new();
+        track.note_response();
+        let cut = |room: RoomId, next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence };
+        let cuts = vec![cut(behind, 12), cut(ahead, 4)];
+
+        let restore = Restore { history: 100, cuts, missing_room_ids: vec![lost.to_bytes()] };
+        assert_eq!(track.accept_restore(restore, &mut queue), Ok(true));
+
+        assert_eq!(track.take(&mut queue).and_then(|item| item.err()?.cut()), Some(Sequence(4)));
+        assert_eq!(track.take(&mut queue), None);
+        assert_eq!(track.positions(&queue), [(behind, Sequence(9)), (ahead, Sequence(4))].into());
+        assert_eq!(track.request(&">".parse().expect("a filter"), false).history, Some(100));
+    }
 
     #[test]
     fn a_node_cannot_show_a_room_as_another_one() {

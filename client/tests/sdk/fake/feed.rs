@@ -97,7 +97,7 @@ impl Feed {
             self.idle += Duration::from_millis(5);
             if self.idle >= Duration::from_secs(10) {
                 self.idle = Duration::ZERO;
-                return Some(Ok(Item::Heartbeat(v1::Heartbeat {})));
+                return Some(Ok(Item::Heartbeat(v1::Heartbeat::default())));
             }
         }
     }

@@ -37,6 +37,7 @@ pub(crate) use self::due::wake;
 use self::settings::{checked, checked_sharing, other_key, with_unset};
 use crate::fields::{at_most, invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
+use crate::meta::recovery;
 use crate::mutants;
 use crate::room::retention::{self, Work};
 use crate::room::{access, closing, is_ephemeral};
@@ -262,6 +263,10 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
 
 pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
     at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
+    if recovery::is_other_history(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
+        // The sequences may name other messages now. Those that do not are delivered again.
+        return Ok(done());
+    }
     let id = ConsumerId::of(ack.consumer.as_ref())?;
     let row = id.row(step.rows)?;
     let room: RoomRow = rows::get(step.rows, &Key::Room(id.room)).expect("a consumer has its room");

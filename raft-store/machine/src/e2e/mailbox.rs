@@ -1,5 +1,8 @@
 //! Letters between devices. Each device has an ordered mailbox. A letter stays until its device has taken it
 //! out; a full mailbox refuses new letters and drops nothing.
+//!
+//! A device reads the letters after the last sequence that it has seen, which a restore may have lost. Sequences
+//! therefore jump ahead of all earlier ones after a restore.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -12,9 +15,14 @@ use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse,
 use crate::e2e::keys::{live, named};
 use crate::fields::at_most;
 use crate::key::{self, Key, ordinal};
+use crate::mutants;
 use crate::request::remember;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
+
+/// Sequences that are reserved for each millisecond before a restore. No mailbox gets letters that fast, and the product
+/// stays below 2^53, which JavaScript represents exactly.
+const SEQUENCES_PER_MS: u64 = 1_000;
 
 pub(crate) fn send<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
     at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
@@ -38,7 +46,12 @@ fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &Outgoi
     if mailbox.letters >= MAILBOX_LETTERS_MAX || bytes > MAILBOX_BYTES_MAX {
         return Err(ErrorCode::QuotaExceeded);
     }
-    mailbox = MailboxRow { last_sequence: mailbox.last_sequence + 1, letters: mailbox.letters + 1, bytes };
+    let lost_up_to = step.group.restores.last().map_or(0, |restore| restore.at_ms.saturating_mul(SEQUENCES_PER_MS));
+    if mailbox.last_sequence < lost_up_to && !mutants::is(mutants::LETTER_SEQUENCES_REUSED) {
+        mailbox.taken = Some(last_taken(&mailbox));
+        mailbox.last_sequence = lost_up_to;
+    }
+    mailbox = MailboxRow { last_sequence: mailbox.last_sequence + 1, letters: mailbox.letters + 1, bytes, ..mailbox };
     let letter = Mail {
         sequence: mailbox.last_sequence,
         from: from.cloned(),
@@ -58,8 +71,10 @@ pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result
     let (from, _) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
     let to = key::after(&Key::Letter(user.as_str(), device, taken.up_to));
     for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
+        let letter: Mail = rows::decode(&key, value);
         mailbox.letters -= 1;
-        mailbox.bytes -= rows::decode::<Mail>(&key, value).ciphertext.len() as u64;
+        mailbox.bytes -= letter.ciphertext.len() as u64;
+        mailbox.taken = mailbox.taken.and(Some(letter.sequence));
         step.rows.delete(&key);
     }
     rows::put(step.rows, &place, &mailbox);
@@ -68,8 +83,11 @@ pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result
 
 /// The sequence of the last letter that the device has taken out.
 pub(crate) fn taken<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
-    let mailbox: MailboxRow = rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default();
-    mailbox.last_sequence - u64::from(mailbox.letters)
+    last_taken(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
+}
+
+fn last_taken(mailbox: &MailboxRow) -> u64 {
+    mailbox.taken.unwrap_or(mailbox.last_sequence - u64::from(mailbox.letters))
 }
 
 /// Deletes the mailbox of a device that has ended.

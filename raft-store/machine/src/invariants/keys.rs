@@ -59,7 +59,8 @@ fn backup_is_sound<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Resu
     })
 }
 
-/// The letters of a mailbox are counted, end at its last sequence without a gap, and belong to a live device.
+/// The letters of a mailbox are counted, end at its last sequence, and belong to a live device. Only a restore leaves a
+/// gap between them.
 fn mailbox_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, mailbox: &MailboxRow) -> Result {
     ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
@@ -69,6 +70,11 @@ fn mailbox_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, mailbox: &M
     ensure((letters.len(), bytes) == (mailbox.letters as usize, mailbox.bytes as usize), || {
         format!("{} letters of {bytes} bytes, it counts {mailbox:?}", letters.len())
     })?;
+    if let Some(taken) = mailbox.taken {
+        let last = letters.last().map_or(taken, |letter| letter.sequence);
+        let is_sound = last == mailbox.last_sequence && letters.iter().all(|letter| letter.sequence > taken);
+        return ensure(is_sound, || format!("its letters do not lie between the sequences of {mailbox:?}"));
+    }
     let first = mailbox.last_sequence + 1 - letters.len() as u64;
     let expected = first..=mailbox.last_sequence;
     ensure(letters.iter().map(|letter| letter.sequence).eq(expected), || "its letters have a gap".into())

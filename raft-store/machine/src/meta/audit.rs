@@ -93,6 +93,13 @@ pub(crate) fn restore(nodes: &[PlannedNode]) -> AuditLine<'static> {
     AuditLine { request_id: &[], verb: "cluster.restore", object, actor: LOCAL_ACTOR, origin: "" }
 }
 
+/// The audit entry of a signed notice of a restore.
+pub(crate) fn restore_notice(put: &unibus_proto::log::RestoreNoticePut) -> AuditLine<'_> {
+    let lost_from_ms = put.notice.as_ref().map_or(0, |notice| notice.lost_from_ms);
+    let object = format!("changes since {lost_from_ms} ms may be lost");
+    AuditLine { request_id: &[], verb: "cluster.sign-restore", object, actor: &put.actor, origin: &put.origin }
+}
+
 fn role(role: UserRole) -> &'static str {
     match role {
         UserRole::Unspecified => "",

@@ -30,6 +30,8 @@ pub const KEYRINGS_LEVEL: u32 = 8;
 pub const IDS_LEVEL: u32 = 9;
 /// The feature level of consumers over filters, shared consumers, and dead letters in rows of their own.
 pub const WORK_QUEUES_LEVEL: u32 = 9;
+/// The feature level from which on groups record their restores.
+pub(crate) const RESTORES_LEVEL: u32 = 9;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.

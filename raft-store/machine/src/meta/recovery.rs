@@ -4,11 +4,19 @@
 //! Lost entries may have been answered. Therefore the lost nodes never come back under their ids, and
 //! one-time keys from before are not handed out: each may have been claimed, and a key must never reach two
 //! devices.
+//!
+//! From feature level 9 on, each recovery begins a new *history*, by which clients recognise that their positions are
+//! void. Rooms keep no record of it: log time moves on with the recovery, so a room's *cut* is its first entry that is
+//! not older than that.
 
-use unibus_proto::log::Recovery;
-use unibus_proto::v1::Reject;
+use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
+use unibus_proto::row::{GroupRow, RestoreRow};
+use unibus_proto::v1::{Reject, RestoreNotice};
 
+use crate::apply::Machine;
+use crate::fields::invalid;
 use crate::meta::audit;
+use crate::meta::cluster::{self, RESTORES_LEVEL};
 use crate::meta::grant;
 use crate::meta::node;
 use crate::mutants;
@@ -33,9 +41,72 @@ pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     if !mutants::is(mutants::KEYS_SURVIVE_RESTORE) {
         step.group.recoveries += 1;
     }
+    if recovery.history > 0 {
+        begin_history(step, recovery);
+    }
     if step.knows_keyrings() {
         // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.
         step.group.recovered_ms = step.now();
     }
     Ok(done())
+}
+
+fn begin_history<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
+    // This is refused only in a cluster that never finished its first start, which has no clients.
+    if cluster::raise_level(step, FeatureLevel { level: RESTORES_LEVEL }).is_err() {
+        return;
+    }
+    // The clock of the new nodes may be behind the log time of the last entry that was kept.
+    step.group.at_ms += 1;
+    let notice = recovery.notice.clone().filter(|_| step.id.is_meta());
+    step.group.restores.push(RestoreRow { history: recovery.history, at_ms: step.now(), notice });
+}
+
+/// Stores the notice of a restore. Only devices can verify it, because the log has no key of the authority.
+pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut) -> Result<CommandReply, Reject> {
+    let notice = put.notice.clone().unwrap_or_default();
+    let current = current_history(&step.group);
+    let Some(restore) = step.group.restores.iter_mut().find(|restore| restore.history == notice.history) else {
+        return Err(invalid(format!(
+            "restore notice: found the history {}, expected that of a restore of this cluster; the current one is {current}",
+            notice.history
+        )));
+    };
+    restore.notice = Some(notice);
+    audit::record(step, audit::restore_notice(put), &done());
+    Ok(done())
+}
+
+/// The history that the last restore began; 0 before the first.
+pub(crate) fn current_history(group: &GroupRow) -> u64 {
+    group.restores.last().map_or(0, |restore| restore.history)
+}
+
+/// True if a client has named another history than the current one.
+pub(crate) fn is_other_history(group: &GroupRow, history: Option<u64>) -> bool {
+    group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history(group))
+}
+
+impl<R: Rows> Machine<R> {
+    /// The history that the last restore or recovery began, which is its time in milliseconds since the Unix epoch. It is
+    /// 0 before the first, and the same in all groups.
+    pub fn restored_ms(&self) -> u64 {
+        current_history(&self.group_row())
+    }
+
+    /// The log time from which on entries differ from those that a client has read in `history`; `None` if that is the
+    /// current history (shard).
+    pub fn cut_ms(&self, history: u64) -> Option<u64> {
+        let restores = self.group_row().restores;
+        if let Some(known) = restores.iter().position(|restore| restore.history == history) {
+            return restores.get(known + 1).map(|next| next.at_ms);
+        }
+        // The client's history is the first one, or began with a restore that is not in the backup either.
+        restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
+    }
+
+    /// The signed notices of the restores, oldest first (meta).
+    pub fn restore_notices(&self) -> Vec<RestoreNotice> {
+        self.group_row().restores.into_iter().filter_map(|restore| restore.notice).collect()
+    }
 }

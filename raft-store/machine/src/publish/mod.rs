@@ -35,6 +35,7 @@ use crate::e2e::keyring::KeyUses;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::cluster::KEYRINGS_LEVEL;
+use crate::meta::recovery;
 use crate::mutants;
 use crate::publish::answers::Known;
 use crate::publish::ids::Id;
@@ -306,6 +307,7 @@ fn admit<R: Rows>(
     }
     let sealed = sealed_with(room, message)?;
     if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
+        require(!recovery::is_other_history(group, sealed.history), epoch_stale)?;
         require(keys.are_stored(rows, group, (id, room), device, sealed), epoch_stale)?;
     }
     Ok(sealed)

@@ -174,7 +174,7 @@ fn a_new_member_and_a_restore_each_end_a_keyring() {
 
     let second = scene.put();
     assert_eq!(scene.say(sealed(second, 2, "ticket")), "stored");
-    scene.log.answer(Command::Recovery(Recovery { node_id: 1, nodes: vec![] }));
+    scene.log.answer(Command::Recovery(Recovery { node_id: 1, ..Recovery::default() }));
     assert_eq!(scene.say(sealed(second, 2, "ticket")), "EPOCH_STALE");
     assert_ne!(scene.put(), second);
 }

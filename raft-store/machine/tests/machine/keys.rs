@@ -113,7 +113,7 @@ fn keys_from_before_a_recovery_are_not_handed_out() {
     let (alice, bob) = (Person::new("alice"), Person::new("bob"));
     let mut log = Log::with_devices(&[&alice, &bob]);
     log.answer(publish(&bob, 1..=5, true));
-    log.answer(Command::Recovery(Recovery { node_id: 1, nodes: vec![] }));
+    log.answer(Command::Recovery(Recovery { node_id: 1, ..Recovery::default() }));
     assert_eq!(ids(&log.answer(claim(1, &alice, &[&bob]))), [-1], "each may have been, and that was lost");
     let CommandReply::Keys(pool) = log.answer(publish(&bob, 4..=7, false)) else { panic!("keys") };
     assert_eq!((pool.available, pool.highest_id), (2, 7), "also when they are published again");
@@ -138,6 +138,35 @@ fn letter(to: &Person, text: &str) -> OutgoingMail {
 
 fn send(request: u8, from: &Person, mail: Vec<OutgoingMail>) -> Command {
     Command::MailSend(MailSend { request_id: vec![request; 16].into(), from: Some(name(from)), mail })
+}
+
+#[test]
+fn letters_after_a_restore_follow_all_lost_ones_and_count_as_not_taken() {
+    let alice = Person::new("alice");
+    let bob = Person::new("bob");
+    let mut log = Log::with_devices(&[&alice, &bob]);
+    let take = |up_to| Command::MailTaken(MailTaken { device: Some(name(&bob)), up_to });
+    let taken = |log: &mut Log| match log.answer(publish(&bob, 1..=1, false)) {
+        CommandReply::Keys(pool) => pool.letters_taken,
+        other => panic!("{other:?}"),
+    };
+    log.answer(send(1, &alice, vec![letter(&bob, "taken"), letter(&bob, "waiting")]));
+    log.answer(take(1));
+
+    log.answer(Command::Recovery(Recovery { node_id: 1, history: 7, ..Recovery::default() }));
+    log.answer(send(2, &alice, vec![letter(&bob, "new"), letter(&alice, "first")]));
+
+    let first_new = log.machine.cut_ms(0).unwrap() * 1_000 + 1;
+    let sequences = |log: &Log, person: &Person| {
+        log.machine.mail(&person.handle, person.device(), 0).iter().map(|mail| mail.sequence).collect::<Vec<_>>()
+    };
+    assert_eq!(sequences(&log, &bob), [2, first_new]);
+    assert_eq!(sequences(&log, &alice), [first_new], "also in a mailbox that the backup lacks");
+    assert_eq!(taken(&mut log), 1);
+    log.answer(take(5));
+    assert_eq!(taken(&mut log), 2);
+    log.answer(take(first_new));
+    assert_eq!(taken(&mut log), first_new);
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod publish;
 mod random;
 mod random_meta;
 mod random_retention;
+mod restores;
 mod rules;
 mod script;
 mod stories;

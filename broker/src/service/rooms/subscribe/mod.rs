@@ -16,7 +16,9 @@ use tokio::sync::mpsc;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{StartFrom, SubscribeRequest, SubscribeResponse, start_from::From};
+use unibus_proto::v1::{
+    Heartbeat, StartFrom, SubscribeRequest, SubscribeResponse, start_from::From, subscribe_response,
+};
 use unibus_raft_store::env::{Env, InstantOf, now};
 
 use super::access::{Access, Wanted};
@@ -96,7 +98,8 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let (user, _) = caller.user()?;
         let filter: SubjectFilter = request.filter.parse()?;
-        let resume = position::resumed(&request)?;
+        let mut resume = position::resumed(&request)?;
+        let restore = self.move_to_cuts(user, request.history, &mut resume).await?;
         let (mailbox, woken) = Mailbox::new();
         let registration = self.inner.registry.register(user, &filter, Arc::clone(&mailbox))?;
         let mut subscription = Subscription {
@@ -123,6 +126,9 @@ impl<E: Env> Service<E> {
             heartbeat: stream::heartbeat(request.heartbeat_ms),
             ended: false,
         };
+        if restore.is_some() {
+            subscription.out.push_back(stream::element(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
+        }
         subscription.open(&resume).await?;
         Ok(subscription)
     }

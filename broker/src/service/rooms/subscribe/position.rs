@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::RoomId;
-use unibus_proto::v1::{SubscribeRequest, start_from::From};
+use unibus_proto::id::{GroupId, Handle, RoomId};
+use unibus_proto::v1::{Restore, RoomPosition, SubscribeRequest, start_from::From};
 use unibus_raft_store::env::Env;
 
 use super::ROOMS_MAX;
-use crate::service::rooms::access::Access;
+use crate::service::rooms::access::{Access, Wanted};
 use crate::service::rooms::messages::check_position;
 use crate::service::{Failure, Outcome, Service};
 
@@ -21,13 +21,43 @@ pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u6
                  position each; use several subscriptions with narrower filters"
         )));
     }
-    let position = |position: &unibus_proto::v1::RoomPosition| {
-        Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence))
-    };
+    let position = |position: &RoomPosition| Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence));
     request.resume.iter().map(position).collect()
 }
 
 impl<E: Env> Service<E> {
+    /// Moves positions that were read in an earlier history back to the cuts of their rooms. Returns the news for the
+    /// subscriber, or `None` if it knows the current history.
+    pub(super) async fn move_to_cuts(
+        &self,
+        user: &Handle,
+        read_in: Option<u64>,
+        resume: &mut BTreeMap<RoomId, u64>,
+    ) -> Outcome<Option<Restore>> {
+        let history = self.history_of(GroupId::META)?;
+        if history == read_in.unwrap_or(0) {
+            return Ok(None);
+        }
+        let Some(read_in) = read_in else { return Ok(Some(Restore { history, ..Restore::default() })) };
+
+        // A node that has joined since the restore may not have applied it yet.
+        self.shards().barriers(self.shards().ids()).await?;
+        let mut restore = Restore { history: self.history_of(GroupId::META)?, ..Restore::default() };
+        if restore.history == read_in {
+            return Ok(None);
+        }
+        for (room, next) in std::mem::take(resume) {
+            let Some(access) = self.readable_here(user, &Wanted::Id(room)) else {
+                restore.missing_room_ids.push(room.to_bytes());
+                continue;
+            };
+            let cut = self.cut(&access, read_in).await?.filter(|cut| *cut < next);
+            restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
+            resume.insert(room, cut.unwrap_or(next));
+        }
+        Ok(Some(restore))
+    }
+
     /// The first sequence to deliver from a room without a position of its own.
     pub(in crate::service) async fn start_position(&self, access: &Access, start: From) -> Outcome<u64> {
         match start {

@@ -126,7 +126,7 @@ impl<E: Env> Subscription<E> {
             }
         };
         if timeout::<E, _>(self.heartbeat, woken).await.is_none() {
-            self.out.push_back(element(subscribe_response::Item::Heartbeat(Heartbeat {})));
+            self.out.push_back(element(subscribe_response::Item::Heartbeat(Heartbeat::default())));
         }
     }
 

@@ -4,13 +4,13 @@
 //! one that is stored. Parts of blobs get other places on the new timeline, which the messages that name the blobs are
 //! told.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
 use futures::FutureExt;
 use prost::Message as _;
 use serde_json::json;
-use unibus_client::e2e::{AckFuture, Opened};
+use unibus_client::e2e::{AckFuture, Opened, Refusal};
 use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, ProducerId};
@@ -18,6 +18,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Delivery, RoomPolicy, StoredMessage, delivery::Entry};
 
+use super::members::{self, Members};
 use super::moved_parts::MovedParts;
 use super::saved_room::SavedRoom;
 use super::{REPORT, is_stream};
@@ -52,9 +53,12 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         return Err(Failure::local(format!("{step}: the room is ephemeral, so the backup has none of its messages")));
     }
     let client = Session::open(global, out)?.client;
-    if policy.encrypt {
-        check_keys(&client, &saved).await.map_err(|failure| failure.during(&step))?;
-    }
+    let unreadable = match policy.encrypt {
+        true => {
+            find_unreadable(&client, &saved, args.skip_unreadable).await.map_err(|failure| failure.during(&step))?
+        }
+        false => BTreeSet::new(),
+    };
 
     // The copy has no members yet, and is of no use to them unless it shares its history.
     let encrypt = policy.encrypt;
@@ -62,16 +66,30 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         RoomSettings::new(RoomPolicy { encrypt, persist: true, share_history: encrypt, ..RoomPolicy::default() });
     let is_forward_secret = encrypt && !saved.row.keyrings;
     create(&client, new, if is_forward_secret { settings.keyrings(false) } else { settings }).await?;
-    let importer = open_importer(&client, new, &format!("extract {} {}", saved.id, saved.row.floor)).await?;
+    let importer = open_importer(&client, new, &producer_name(&saved, &unreadable)).await?;
     let known = importer.published_before();
-    if known == 0
-        && let Some(counts) = done_before(&client, new, &saved).await?
-    {
-        return report(args, counts, out);
+    let done = if known == 0 { done_before(&client, new, &saved, &unreadable).await? } else { None };
+    let counts = match done {
+        Some(counts) => counts,
+        None => {
+            let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
+            let copied = copy.run(&saved, &unreadable, new, out).await;
+            copied.map_err(|failure| failure.during(format!("publish to {new}")))?
+        }
+    };
+
+    let members = if args.with_members { members::add(&client, &saved, new).await? } else { Members::default() };
+    report(args, Counts { unreadable: unreadable.len() as u64, ..counts }, &members, out)
+}
+
+/// The name of the producer. A run that leaves out other messages numbers them differently, and so cannot continue.
+fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
+    let name = format!("extract {} {}", saved.id, saved.row.floor);
+    if unreadable.is_empty() {
+        return name;
     }
-    let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
-    let counts = copy.run(&saved, new, out).await.map_err(|failure| failure.during(format!("publish to {new}")))?;
-    report(args, counts, out)
+    let sequences: Vec<u8> = unreadable.iter().flat_map(|sequence| sequence.to_be_bytes()).collect();
+    format!("{name} without {}", crate::commands::rooms::room::hex(&unibus_proto::signed::sha256(&sequences)))
 }
 
 /// Opens the importer of the new room. A plaintext room works without a usable key store.
@@ -80,11 +98,17 @@ async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Imp
         .await
 }
 
-fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
+fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Output) -> Result<()> {
     let (room, new) = (&args.room, &args.new_room);
     out.either(
         "backup_extract",
-        || json!({ "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known, "left_out": counts.left_out }),
+        || {
+            json!({
+                "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known,
+                "left_out": counts.left_out, "unreadable": counts.unreadable, "files_without_content": counts.hollow,
+                "members": members.added, "members_left_out": members.left_out,
+            })
+        },
         || {
             let stored = count(counts.stored, "message");
             format!("{new}: {stored} of {room} stored now, {} known already", thousands(counts.known))
@@ -95,6 +119,28 @@ fn report(args: &BackupExtractArgs, counts: Counts, out: Output) -> Result<()> {
             "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
              those that have not expired, {WHOLE}",
             count(counts.left_out, "message")
+        ));
+    }
+    if counts.unreadable > 0 {
+        out.talk(format!(
+            "warning: left out {} that this device cannot decrypt; a member who can read them can extract the room again",
+            count(counts.unreadable, "message")
+        ));
+    }
+    if counts.hollow > 0 {
+        let files = count(counts.hollow, "file");
+        out.talk(format!(
+            "warning: copied the names of {files} whose content is not in the backup, or has a time to live"
+        ));
+    }
+    if !members.added.is_empty() {
+        out.hint(format!("members of {new}: {}", members.added.join(", ")));
+    }
+    if !members.left_out.is_empty() {
+        out.talk(format!(
+            "warning: left out {} whose user is revoked or missing, or has another key than in the backup: {}",
+            count(members.left_out.len() as u64, "member"),
+            members.left_out.join(", ")
         ));
     }
     if counts.bare > 0 {
@@ -135,7 +181,12 @@ fn other_content(new: &Subject, found: &str) -> Failure {
 
 /// Returns the counts if the new room, for which nodes remember no earlier run, has all messages. It must be
 /// empty otherwise.
-async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Result<Option<Counts>> {
+async fn done_before(
+    client: &Client,
+    new: &Subject,
+    saved: &SavedRoom,
+    unreadable: &BTreeSet<u64>,
+) -> Result<Option<Counts>> {
     let step = format!("read {new}");
     let Some(last) = client.look_back(new, |_| true).await.during(&step)? else { return Ok(None) };
     let range = client.fetch(new, last.sequence.0, 1).await.during(&step)?;
@@ -146,8 +197,11 @@ async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Resul
     let (mut newest, mut messages) = (None, 0);
     let mut entries = saved.entries();
     for entry in &mut entries {
-        if let Delivery { sequence, entry: Some(Entry::Message(_)), .. } = entry? {
-            (newest, messages) = (Some(sequence), messages + 1);
+        if let Delivery { sequence, entry: Some(Entry::Message(_)), .. } = entry?
+            && !unreadable.contains(&sequence)
+        {
+            newest = Some(sequence);
+            messages += 1;
         }
     }
     match newest.is_some_and(|newest| from == Some(&*place(&saved.row.subject, newest))) {
@@ -156,31 +210,45 @@ async fn done_before(client: &Client, new: &Subject, saved: &SavedRoom) -> Resul
     }
 }
 
-/// The remedy for an encrypted room that cannot be opened here.
+/// The remedy for messages that are not copied.
 const WHOLE: &str = "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
-/// Opens all messages of an encrypted room once, so that nothing is published when some cannot be read.
-async fn check_keys(client: &Client, saved: &SavedRoom) -> Result<()> {
-    // Its roster proves who may have sealed what.
-    match client.room(saved.id).await {
-        Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {
-            let why = "the room is encrypted, so it must still exist with you as a member, but it was removed (a new \
-                       room under the same subject is another room), or you are no longer a member";
-            return Err(Failure::of_code(error.code, why).remedy(WHOLE));
-        }
-        there => there.during("get room")?,
-    };
+/// Opens all messages of an encrypted room once, before anything is published. Returns the sequences of those that cannot
+/// be read if they `may_be_skipped`, and fails otherwise.
+async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
     let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
+    let mut unreadable = BTreeSet::new();
+    let mut first = None;
     let mut batch = Batch::default();
-    for delivery in saved.entries() {
+    let mut entries = saved.entries().peekable();
+    while let Some(delivery) = entries.next() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
             batch.push(received(saved, sequence, time_ms, message)?);
         }
-        if batch.is_full() {
-            open(&reader, batch.take()).await?;
+        if !batch.is_full() && entries.peek().is_some() {
+            continue;
+        }
+        for opened in reader.open(batch.take()).await.during("open a sealed message")? {
+            if let Some(refusal) = opened.refusal {
+                unreadable.insert(opened.message.sequence.0);
+                first.get_or_insert_with(|| undecryptable(&opened.message, refusal));
+            }
         }
     }
-    open(&reader, batch.take()).await.map(drop)
+    match first.filter(|_| !may_be_skipped) {
+        Some(first) => {
+            Err(first.during(format!("found {} that cannot be read", count(unreadable.len() as u64, "message"))))
+        }
+        None => Ok(unreadable),
+    }
+}
+
+fn undecryptable(message: &Received, refusal: Refusal) -> Failure {
+    let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
+    Failure::of_code(Error::unreadable(message, refusal).code, why).remedy(
+        "run this command as a member who can decrypt all messages of the room; if that member's keys are missing on this \
+         device, first run `unibusctl key backup restore`. To copy only the other messages, add --skip-unreadable",
+    )
 }
 
 /// Messages that are opened together.
@@ -211,13 +279,7 @@ async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>>
     for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
         match refusal {
             None => opened.push(message),
-            Some(refusal) => {
-                let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
-                return Err(Failure::of_code(Error::unreadable(&message, refusal).code, why).remedy(format!(
-                    "run this command as a member who can decrypt all messages of the room; if that member's keys are \
-                     missing on this device, first run `unibusctl key backup restore`. Alternatively, {WHOLE}"
-                )));
-            }
+            Some(refusal) => return Err(undecryptable(&message, refusal)),
         }
     }
     Ok(opened)
@@ -252,6 +314,10 @@ struct Counts {
     bare: u64,
     /// Messages that are not copied because they have a time to live.
     left_out: u64,
+    /// Messages that are not copied because this device cannot decrypt them.
+    unreadable: u64,
+    /// Files that this run has copied without their content.
+    hollow: u64,
 }
 
 /// The new room while messages are published to it.
@@ -294,13 +360,19 @@ impl Copy {
         })
     }
 
-    async fn run(&mut self, saved: &SavedRoom, new: &Subject, out: Output) -> Result<Counts> {
+    async fn run(
+        &mut self,
+        saved: &SavedRoom,
+        unreadable: &BTreeSet<u64>,
+        new: &Subject,
+        out: Output,
+    ) -> Result<Counts> {
         let (mut reported, mut entries) = (Instant::now(), 0);
         let mut deliveries = saved.entries();
         for delivery in &mut deliveries {
             let Delivery { sequence, time_ms, entry } = delivery?;
             let (message, is_part) = match entry {
-                Some(Entry::Message(message)) => (message, false),
+                Some(Entry::Message(message)) if !unreadable.contains(&sequence) => (message, false),
                 Some(Entry::Part(part)) => (part, true),
                 _ => continue,
             };
@@ -344,7 +416,9 @@ impl Copy {
             if let Some(mut blob) = message.blob() {
                 // All parts come before the message.
                 self.settle(0).await?;
-                blob.parts = self.parts.places(&blob.parts);
+                let places = self.parts.places(&blob.parts);
+                self.counts.hollow += u64::from(places.is_empty() && !blob.parts.is_empty());
+                blob.parts = places;
                 message.body = blob.encode_to_vec().into();
             }
             let (message, is_bare) = RESTORED.add(message, &saved.row.subject, None);

@@ -3,6 +3,7 @@
 mod create;
 mod extract;
 mod kept;
+mod members;
 mod moved_parts;
 mod place;
 mod saved_room;

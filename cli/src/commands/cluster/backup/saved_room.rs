@@ -16,7 +16,7 @@ use unibus_proto::delivery::expires_ms;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
-use unibus_proto::row::{DirectoryRow, RoomRow, SubjectRow};
+use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow, SubjectRow};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
@@ -39,6 +39,8 @@ pub struct SavedRoom {
     pub row: RoomRow,
     /// Its keyrings.
     pub keys: Arc<SavedKeys>,
+    /// Its members, by handle.
+    pub members: Vec<(String, MemberRow)>,
     owner: FileOwner,
     files: Vec<SavedFile>,
 }
@@ -84,7 +86,7 @@ impl SavedRoom {
         for first in keys.first_rows() {
             shard.rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
         }
-        Ok(Self { id, row, keys: keys.into(), owner: shard.owner, files })
+        Ok(Self { id, row, keys: keys.into(), members: shard.members(id)?, owner: shard.owner, files })
     }
 
     /// Its entries, from the oldest one that was kept, without messages that had a time to live: they were to be gone.
@@ -133,6 +135,19 @@ impl<'a> Snapshot<'a> {
             false
         })?;
         found.map(M::decode).transpose().map_err(|error| Failure::local(error.to_string()))
+    }
+
+    /// The members of a room.
+    fn members(&self, room: RoomId) -> Result<Vec<(String, MemberRow)>> {
+        let mut members = Vec::new();
+        self.rows_from(&Key::Member(room, "").encode(), |key, value| match Key::parse(key) {
+            Some(Key::Member(of, user)) if of == room => {
+                members.extend(MemberRow::decode(value.clone()).map(|row| (user.to_owned(), row)));
+                true
+            }
+            _ => false,
+        })?;
+        Ok(members)
     }
 
     /// The subjects of all rooms.

@@ -332,10 +332,10 @@ impl Story {
                 origin: String::new(),
             }),
             "node-gone" => Command::NodeGone(NodeGone { node_id: words.at(0).parse().unwrap() }),
-            "recovery" => Command::Recovery(Recovery { node_id: words.at(0).parse().unwrap(), nodes: vec![] }),
+            "recovery" => Command::Recovery(Recovery { node_id: words.at(0).parse().unwrap(), ..Recovery::default() }),
             "restore" => {
                 let nodes = vec![planned_node(words)];
-                Command::Recovery(Recovery { node_id: nodes[0].node_id, nodes })
+                Command::Recovery(Recovery { node_id: nodes[0].node_id, nodes, ..Recovery::default() })
             }
             other => panic!("{other}: no such command"),
         }

@@ -1,0 +1,35 @@
+//! `RestoreService`.
+
+use tonic::{Request, Response, Status, async_trait};
+use unibus_proto::v1::restore_service_server::RestoreService;
+use unibus_proto::v1::{
+    FindCutRequest, FindCutResponse, ListRestoresRequest, ListRestoresResponse, PutRestoreNoticeRequest,
+    PutRestoreNoticeResponse,
+};
+use unibus_raft_store::env::Env;
+
+use super::{Api, answer, caller};
+
+#[async_trait]
+impl<E: Env> RestoreService for Api<E> {
+    async fn find_cut(&self, request: Request<FindCutRequest>) -> Result<Response<FindCutResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.find_cut(&caller, request.into_inner()).await)
+    }
+
+    async fn list_restores(
+        &self,
+        request: Request<ListRestoresRequest>,
+    ) -> Result<Response<ListRestoresResponse>, Status> {
+        caller(&request)?;
+        answer(self.service.list_restores().await)
+    }
+
+    async fn put_restore_notice(
+        &self,
+        request: Request<PutRestoreNoticeRequest>,
+    ) -> Result<Response<PutRestoreNoticeResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.put_restore_notice(&caller, request.into_inner()).await)
+    }
+}

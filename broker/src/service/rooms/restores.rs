@@ -1,0 +1,73 @@
+//! Restores as clients see them: where each room's timeline was cut, and the signed notices.
+
+use unibus_machine::mutants;
+use unibus_proto::id::GroupId;
+use unibus_proto::log::{RestoreNoticePut, proposal::Command};
+use unibus_proto::v1::{
+    FindCutRequest, FindCutResponse, ListRestoresResponse, PutRestoreNoticeRequest, PutRestoreNoticeResponse,
+};
+use unibus_raft_store::env::Env;
+
+use super::access::{Access, Wanted};
+use crate::service::{Caller, Failure, Outcome, Service};
+
+/// A plan has at most two generations of its authority.
+const SIGNATURES_MAX: usize = 2;
+/// Size of the longest ECDSA signature with P-256 in ASN.1.
+const SIGNATURE_BYTES_MAX: usize = 72;
+
+impl<E: Env> Service<E> {
+    /// The history of a group's local replica.
+    pub(super) fn history_of(&self, group: GroupId) -> Outcome<u64> {
+        Ok(self.shards().group(group)?.view(|machine| machine.restored_ms()))
+    }
+
+    /// The first sequence of a room that may name another entry than in `history`; `None` in the current history.
+    pub(super) async fn cut(&self, access: &Access, history: u64) -> Outcome<Option<u64>> {
+        let cut_ms = self.shards().group(access.shard)?.view(|machine| machine.cut_ms(history));
+        let Some(cut_ms) = cut_ms.filter(|_| !mutants::is(mutants::CUT_IGNORED)) else { return Ok(None) };
+        self.first_at(access, cut_ms).await.map(Some)
+    }
+
+    /// The cut of a room for a client that has read it in an earlier history.
+    pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
+        let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
+        let sequence = self.cut(&access, request.history).await?;
+        Ok(FindCutResponse { sequence, history: self.history_of(access.shard)? })
+    }
+
+    /// The current history, and the notices of all restores.
+    pub async fn list_restores(&self) -> Outcome<ListRestoresResponse> {
+        self.shards().barrier(GroupId::META).await?;
+        let meta = self.shards().meta();
+        Ok(meta.view(|machine| ListRestoresResponse {
+            history: machine.restored_ms(),
+            notices: machine.restore_notices(),
+        }))
+    }
+
+    /// Stores the notice of a restore.
+    pub async fn put_restore_notice(
+        &self,
+        caller: &Caller,
+        PutRestoreNoticeRequest { notice }: PutRestoreNoticeRequest,
+    ) -> Outcome<PutRestoreNoticeResponse> {
+        self.check_admin(caller, "store the notice of a restore").await?;
+        let signatures = notice.as_ref().map_or(&[][..], |notice| &notice.signatures);
+        let is_too_long = signatures.iter().any(|signature| signature.len() > SIGNATURE_BYTES_MAX);
+        if !(1..=SIGNATURES_MAX).contains(&signatures.len()) || is_too_long {
+            return Err(Failure::invalid(format!(
+                "restore notice: found {} signatures, expected 1 to {SIGNATURES_MAX} of at most {SIGNATURE_BYTES_MAX} bytes \
+                 each; make the notice with `unibusctl cert sign-restore`",
+                signatures.len()
+            )));
+        }
+        // A cluster with a history has level 9, so all its nodes know the command.
+        if self.list_restores().await?.history == 0 {
+            return Err(Failure::invalid("restore notice: the cluster has recorded no restore, so it needs no notice"));
+        }
+        let put = RestoreNoticePut { notice, actor: caller.actor(), origin: self.origin(caller) };
+        self.shards().propose(GroupId::META, Command::RestoreNoticePut(put)).await?;
+        Ok(PutRestoreNoticeResponse {})
+    }
+}

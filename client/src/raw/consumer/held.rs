@@ -1,0 +1,48 @@
+//! The histories in which a consumer's messages were fetched. After a restore of the cluster their sequences may name
+//! other messages, so each result names the history, and nodes ignore those of an earlier one. Does no I/O.
+
+use std::ops::RangeInclusive;
+
+/// The sequences that a handle has fetched in the last two histories that it has met.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Held {
+    current: Option<(u64, RangeInclusive<u64>)>,
+    earlier: Option<(u64, RangeInclusive<u64>)>,
+}
+
+impl Held {
+    /// All sequences belong to this history.
+    pub fn only_in(history: Option<u64>) -> Self {
+        Self { current: history.map(|history| (history, 0..=u64::MAX)), earlier: None }
+    }
+
+    /// Records a fetch, by its first and its last sequence.
+    pub fn note(&mut self, history: u64, fetched: RangeInclusive<u64>) {
+        match &mut self.current {
+            Some((known, range)) if *known == history => {
+                *range = *range.start().min(fetched.start())..=*range.end().max(fetched.end());
+            }
+            _ => self.earlier = self.current.replace((history, fetched)),
+        }
+    }
+
+    /// The history in which a sequence was fetched last; `None` if that was elsewhere.
+    pub fn history_of(&self, sequence: u64) -> Option<u64> {
+        let mut known = self.current.iter().chain(&self.earlier);
+        known.find(|(_, range)| range.contains(&sequence)).map(|(history, _)| *history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sequence_keeps_its_history_until_it_is_fetched_again() {
+        let mut held = Held::default();
+        held.note(0, 1..=5);
+        held.note(0, 6..=9);
+        held.note(100, 4..=6);
+        assert_eq!([3, 5, 8, 10].map(|sequence| held.history_of(sequence)), [Some(0), Some(100), Some(0), None]);
+    }
+}

@@ -1,0 +1,120 @@
+//! Restores of the cluster: where they have cut the timelines of rooms, and the notices that confirm them.
+
+use std::fmt;
+
+use tokio::sync::mpsc;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::position::Sequence;
+use unibus_proto::v1;
+use unibus_proto::v1::restore_service_client::RestoreServiceClient;
+
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode, RoomKey};
+
+unary!(read find_cut, RestoreServiceClient, find_cut, v1::FindCutRequest, v1::FindCutResponse);
+unary!(read list_restores, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
+unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
+
+/// The effect of a restore on an encrypted room that this device had used before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HistoryCut {
+    /// The room.
+    pub room_id: RoomId,
+    /// Its subject.
+    pub subject: String,
+    /// The first sequence that may name another entry than before the restore.
+    pub sequence: Sequence,
+    /// Members whose removal the restore has lost. This device gives them no keys until they are removed and added again.
+    pub excluded: Vec<Handle>,
+}
+
+impl fmt::Display for HistoryCut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { subject, sequence, .. } = self;
+        write!(
+            f,
+            "{subject}: the cluster was restored since this device last used the room; any entries that the room had \
+             from sequence {sequence} on are lost"
+        )?;
+        self.excluded.iter().try_for_each(|user| {
+            write!(
+                f,
+                ". The removal of {user} was lost too, so this device gives {user} no keys; an admin of the room should \
+                 run: unibusctl room member remove {subject} {user}"
+            )
+        })
+    }
+}
+
+impl Error {
+    /// The sequence at which a room continues, if this error of a subscription says that a restore of the cluster has
+    /// lost entries that were delivered. The subscription goes on after such an error.
+    pub fn cut(&self) -> Option<Sequence> {
+        self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
+    }
+
+    /// The error for which [`cut`](Self::cut) returns `sequence`.
+    pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
+        Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// Reports each encrypted room that this device uses for the first time since a restore of the cluster. A watcher
+    /// that does not keep up misses some. Subscriptions also report their own [cuts](Error::cut).
+    pub fn history_cuts(&self) -> mpsc::Receiver<HistoryCut> {
+        self.core.cuts.watch()
+    }
+
+    /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None` if
+    /// the cluster was not restored since.
+    ///
+    /// A program that saves its position saves [`v1::Room::history`] with it, as the room had it before the subscription
+    /// began. It resumes at the position or at the cut, whichever is lower.
+    pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
+        let request = v1::FindCutRequest { room: Some(room.into().wire()), history };
+        match self.core.find_cut(&self.core.target(Target::Any), request).await {
+            Err(error) if error.code == ErrorCode::VersionSkew => Ok(None),
+            found => Ok(found?.sequence.map(Sequence)),
+        }
+    }
+
+    /// Returns the time of the cluster's last restore or recovery, in milliseconds since the Unix epoch.
+    pub async fn last_restore_ms(&self) -> Result<Option<u64>, Error> {
+        Ok(Some(self.list_restores().await?.history).filter(|history| *history > 0))
+    }
+
+    /// Stores the signed notice of a restore, in place of an earlier one. Only for admins of the cluster.
+    pub async fn put_restore_notice(&self, notice: v1::RestoreNotice) -> Result<(), Error> {
+        if !self.is_signed(&notice) {
+            let message = "restore notice: it is not signed by a certificate authority that this client trusts, so devices \
+                           would ignore it; sign it with the client authority of this cluster's plan";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        let request = v1::PutRestoreNoticeRequest { notice: Some(notice) };
+        self.core.put_notice(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// The notices that the cluster's client authority has signed.
+    pub(crate) async fn restore_notices(&self) -> Result<Vec<v1::RestoreNotice>, Error> {
+        let mut notices = self.list_restores().await?.notices;
+        notices.retain(|notice| self.is_signed(notice));
+        Ok(notices)
+    }
+
+    async fn list_restores(&self) -> Result<v1::ListRestoresResponse, Error> {
+        match self.core.list_restores(&self.core.target(Target::Any), v1::ListRestoresRequest {}).await {
+            // Older nodes record no restores.
+            Err(error) if error.code == ErrorCode::VersionSkew => Ok(v1::ListRestoresResponse::default()),
+            listed => listed,
+        }
+    }
+
+    fn is_signed(&self, notice: &v1::RestoreNotice) -> bool {
+        let signed = notice.signed_bytes(self.cluster_id());
+        notice.signatures.iter().any(|signature| self.core.platform.is_signed_by_authority(&signed, signature))
+    }
+}

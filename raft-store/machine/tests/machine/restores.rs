@@ -1,0 +1,68 @@
+//! Restores: each begins a history, and clients of an earlier history change nothing by their old sequences.
+
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::{ConsumerAck, Recovery};
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{ConsumerSettings, Settlement};
+
+use crate::common::{Log, Person};
+use crate::consumers::{ROOM, consumer, fetch, put, which};
+
+/// Applies a restore and returns its log time.
+fn restore(log: &mut Log, history: u64) -> u64 {
+    log.answer(Command::Recovery(Recovery { node_id: 1, history, ..Recovery::default() }));
+    log.machine.log_time()
+}
+
+#[test]
+fn the_cut_is_at_the_first_restore_that_a_client_has_not_seen() {
+    let mut log = Log::shard();
+    log.apply(Person::new("alice").create(ROOM));
+    let before_ms = log.machine.log_time();
+    assert_eq!(log.machine.cut_ms(0), None);
+
+    let first_ms = restore(&mut log, 100);
+    let second_ms = restore(&mut log, 200);
+
+    assert!(before_ms < first_ms && first_ms < second_ms, "entries on both sides of a cut differ by their time");
+    assert_eq!(log.machine.restored_ms(), 200);
+    assert_eq!(log.machine.cut_ms(0), Some(first_ms));
+    assert_eq!(log.machine.cut_ms(100), Some(second_ms));
+    assert_eq!(log.machine.cut_ms(150), Some(second_ms), "a history that the second restore has lost");
+    assert_eq!(log.machine.cut_ms(250), Some(second_ms), "the same, with a clock that was ahead");
+    assert_eq!(log.machine.cut_ms(200), None);
+}
+
+#[test]
+fn a_recovery_by_an_earlier_release_changes_neither_the_level_nor_the_history() {
+    let mut log = Log::shard();
+    let level = log.machine.group_row().feature_level;
+    restore(&mut log, 0);
+    assert_eq!(log.machine.group_row().feature_level, level);
+    assert_eq!(log.machine.group_row().restores, []);
+
+    restore(&mut log, 100);
+    assert_eq!(log.machine.group_row().feature_level, 9);
+}
+
+#[test]
+fn an_acknowledgement_from_before_a_restore_settles_nothing() {
+    let alice = Person::new("alice");
+    let mut log = Log::shard();
+    log.apply(alice.create(ROOM));
+    log.answer(put("alice", "work", ConsumerSettings::default()));
+    restore(&mut log, 100);
+    log.publish(alice.group(ROOM, "p", 1, &["a new job"]));
+    assert_eq!(fetch(&mut log, 1), [(1, 1)]);
+    let ack = |history| {
+        let done = Settlement { first_sequence: 1, outcome: Outcome::Ack.into(), ..Settlement::default() };
+        let consumer = which("alice", "work");
+        Command::ConsumerAck(ConsumerAck { consumer, settlements: vec![done], history, ..ConsumerAck::default() })
+    };
+
+    log.answer(ack(Some(0)));
+    assert_eq!(consumer(&log).unacked, 1);
+
+    log.answer(ack(Some(100)));
+    assert_eq!(consumer(&log).unacked, 0);
+}
