@@ -62,6 +62,14 @@ fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
 }
 
 #[test]
+fn clients_that_outlive_a_restore_are_not_misled() {
+    for seed in ["1", "2", "3"] {
+        let (passed, output) = sweep(&["--seed", seed, "--scenario", "outlive-restores"]);
+        assert!(passed && output.contains("restore-outlived"), "{output}");
+    }
+}
+
+#[test]
 fn p7_members_read_what_is_meant_for_them() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "secrets"]);
     assert!(passed && output.contains("secret-judged 18"), "{output}");

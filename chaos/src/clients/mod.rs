@@ -13,4 +13,5 @@ mod lost_answers;
 pub(crate) mod registers;
 pub(crate) mod removals;
 pub(crate) mod stolen;
+pub(crate) mod survivors;
 pub mod workload;

@@ -81,6 +81,14 @@ pub enum Mutant {
     BackupUnconfirmed,
     /// A restored cluster hands out one-time keys from before.
     KeysSurviveRestore,
+    /// After a restore, subscribers resume at their old positions.
+    CutIgnored,
+    /// The acknowledgement of a job that a restore has lost settles the job that has its sequence.
+    LostJobAcknowledged,
+    /// New letters get the sequences of those that a restore has lost.
+    LetterSequencesReused,
+    /// A device gives keys to a member whose removal a restore has lost.
+    LostRemovalForgotten,
     /// Messages are stored under a keyring of an earlier roster, which a new member cannot open.
     OldKeyringAccepted,
     /// A restarted leader leads on without an election (needs no special build; caught in the scenario leader-restore).

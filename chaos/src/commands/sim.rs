@@ -76,6 +76,8 @@ pub enum Scenario {
     SpreadLeaders,
     /// One-time keys are taken while the leader of their shard loses power again and again.
     KeysTaken,
+    /// Clients keep running while the cluster is restored from a backup.
+    OutliveRestores,
     /// All nodes lie to a member of a room with letters, in one way after another.
     LyingNodes,
     /// All nodes lie to a member of a room with keyrings, whose programs have a disk, a trust file or neither.
@@ -150,6 +152,7 @@ fn one(plan: &Plan, sim: &Sim) -> ExitCode {
         }
         Some(Scenario::NodeReplace) => scenarios::node_replace(seed, trace),
         Some(Scenario::SpreadLeaders) => scenarios::spread_leaders(seed, trace),
+        Some(Scenario::OutliveRestores) => scenarios::outlive_restores(seed, trace),
         Some(Scenario::KeysTaken) => scenarios::keys_taken(seed, trace),
         Some(Scenario::LyingNodes) => lies::lying_nodes(seed, trace),
         Some(Scenario::KeyringLies) => scenarios::keyring_lies::keyring_lies(seed, trace),

@@ -11,6 +11,7 @@ pub mod record;
 pub mod registers;
 pub mod removals;
 mod restored;
+pub mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,6 +152,8 @@ pub struct History {
     pub removals: removals::Removals,
     /// The history of the nodes that continued from a backup.
     pub restored: Option<Box<History>>,
+    /// The findings of clients that have outlived restores.
+    pub survivors: Vec<survivors::Survived>,
     /// Messages of a consumer with a key.
     pub in_order: in_order::InOrder,
     /// Jobs with ids in the rooms of a filter.
@@ -340,6 +343,7 @@ pub(crate) mod testing {
             old_copies: Default::default(),
             removals: Default::default(),
             restored: None,
+            survivors: Vec::new(),
             in_order: Default::default(),
             jobs: Default::default(),
             keyrings: Default::default(),

@@ -20,6 +20,7 @@ pub mod removals;
 pub mod replicas_agree;
 pub mod restored;
 pub(crate) mod steady;
+pub mod survivors;
 pub mod total_order;
 
 use std::fmt;
@@ -45,7 +46,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 20] = [
+pub const ALL: [Check; 21] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -63,6 +64,7 @@ pub const ALL: [Check; 20] = [
     old_copies::check,
     removals::check,
     restored::check,
+    survivors::check,
     in_order::check,
     jobs::check,
     keyrings::check,

@@ -1,12 +1,15 @@
 //! The end of a run with a backup: new nodes continue from it, and must have everything that was answered before.
+//! Then that cluster is restored in its turn, under clients that keep running.
 
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{NodeId, RoomId};
 
 use super::cluster::client_address;
 use super::{Load, READY, Run, liveness, locked};
+use crate::clients::survivors::Survivors;
 use crate::history::Outcome;
 use crate::history::record::Recorder;
 use crate::invariants::Violation;
+use crate::sim::random::Random;
 
 impl Run {
     /// Stops all nodes and continues on new ones, if a backup was taken.
@@ -25,10 +28,42 @@ impl Run {
             ..self.load.clone()
         };
         let run = Self { cluster, recorder, load, ..self.clone() };
-        let ended = run.go_on(rooms).await;
+        let mut ended = run.go_on(rooms).await;
+        if ended.is_ok() {
+            ended = Box::pin(run.outlive_restores(&self.recorder)).await;
+        }
         run.cluster.exits().into_iter().for_each(|exit| self.cluster.blame(format!("after a restore: {exit}")));
         self.recorder.history().restored = Some(Box::new(std::mem::take(&mut *run.recorder.history())));
         ended.map_err(|Violation { invariant, what }| Violation { invariant, what: format!("after a restore: {what}") })
+    }
+
+    /// Restores one backup once or twice, while clients that have seen more than the backup keep running.
+    pub(crate) async fn outlive_restores(&self, recorder: &Recorder) -> Result<(), Violation> {
+        let mut random = Random::stream(self.seed, "survivors", 0);
+        let restores = random.between(1, 2);
+        let ids = self.cluster.ids();
+        let later = (1..=restores * ids.len() as u64).map(|more| NodeId(ids[ids.len() - 1].0 + more));
+        let addresses = ids.iter().copied().chain(later).map(client_address).collect();
+        let run = Self { load: Load { addresses, ..self.load.clone() }, ..self.clone() };
+        let failed = |error: unibus_client::Error| liveness(format!("a client that outlives a restore: {error}"));
+
+        let dir = tempfile::tempdir().map_err(|error| liveness(format!("a directory: {error}")))?;
+        let mut survivors = Box::pin(Survivors::begin(run.client().await, dir.path(), random)).await.map_err(failed)?;
+        let saved = survivors.back_up().await.map_err(failed)?;
+        let mut cluster = self.cluster.clone();
+        for _ in 0..restores {
+            Box::pin(survivors.get_ahead()).await.map_err(failed)?;
+            cluster.ids().into_iter().for_each(|id| cluster.kill(id, false));
+            cluster = cluster.successor(&saved).await.map_err(liveness)?;
+            self.handle.note("new nodes continue from a backup, and the clients go on");
+            cluster.ids().into_iter().for_each(|id| cluster.start(id));
+            cluster.wait_ready(READY).await.map_err(liveness)?;
+            let survived = Box::pin(survivors.go_on()).await;
+            cluster.exits().into_iter().for_each(|exit| self.cluster.blame(exit));
+            recorder.history().survivors.push(survived.map_err(failed)?);
+            *locked(&self.fired).entry("restore-outlived").or_default() += 1;
+        }
+        Ok(())
     }
 
     /// Starts the new nodes, uses them, and reads what they have.

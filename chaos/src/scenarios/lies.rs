@@ -13,8 +13,8 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     ClaimKeysResponse, ConsumerSettings, DeviceKind, DeviceList, EpochBump, FetchResponse, GetDeviceListResponse,
-    GetRoomResponse, Header, KeyBackup, OneTimeKey, ReadBackupResponse, ReadRosterResponse, Room, RoomPolicy, RoomRole,
-    RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
+    GetRoomResponse, Header, KeyBackup, ListRestoresResponse, OneTimeKey, ReadBackupResponse, ReadRosterResponse,
+    RestoreNotice, Room, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
 };
 
 use super::scene::with_letters;
@@ -246,6 +246,7 @@ impl<'a> Scene<'a> {
         self.say(&program, "without eve").await.map_err(failed)?;
         for program in [&self.stranger("alice"), &running] {
             self.end_roster_at(room.roster_height + 1);
+            self.invent_restore();
             self.refuses("a roster from before a removal", program, "room accept-restore team.secrets").await?;
         }
 
@@ -257,6 +258,16 @@ impl<'a> Scene<'a> {
         self.say(&self.stranger("alice"), "after a confirmed restore").await.map_err(failed)?;
         self.liar.be_honest();
         Ok(())
+    }
+
+    /// Claims that a restore has lost all changes, in a notice that the client authority has not signed.
+    fn invent_restore(&self) {
+        self.liar.tell("ListRestores", |answer: &mut ListRestoresResponse| {
+            let signatures = vec![vec![1; 32].into()];
+            answer.history = u64::MAX;
+            answer.notices =
+                vec![RestoreNotice { history: u64::MAX, lost_from_ms: 0, lost_until_ms: u64::MAX, signatures }];
+        });
     }
 
     /// Adds a user who is no member of the room, with a device that can be given keys.

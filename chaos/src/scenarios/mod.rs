@@ -76,6 +76,18 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     run.scan(&rooms).await
 }
 
+/// A subscriber, a worker and the devices of an encrypted room keep running while the cluster is restored from a backup.
+pub fn outlive_restores(seed: u64, trace: Option<&Path>) -> Report {
+    let plan = Plan { nodes: 3, rooms: 1, faults: Vec::new(), ..Plan::of_seed(seed) };
+    scripted(&plan, trace, async |run, plan| {
+        let rooms = run.set_up(plan).await?;
+        run.publish(rooms[0], "before").await;
+        run.converge().await?;
+        run.scan(&rooms).await?;
+        Box::pin(run.outlive_restores(&run.recorder)).await
+    })
+}
+
 /// A node's disk is lost and a new node takes its place, while the leader of meta, which reconciles, loses power again
 /// and again at any moment.
 pub fn node_replace(seed: u64, trace: Option<&Path>) -> Report {
