@@ -21,6 +21,7 @@ pub mod removals;
 pub mod replicas_agree;
 pub mod restored;
 pub(crate) mod steady;
+pub mod survivors;
 pub mod total_order;
 
 use std::fmt;
@@ -46,7 +47,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 21] = [
+pub const ALL: [Check; 22] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -65,6 +66,7 @@ pub const ALL: [Check; 21] = [
     removals::check,
     erasures::check,
     restored::check,
+    survivors::check,
     in_order::check,
     jobs::check,
     keyrings::check,
