@@ -28,6 +28,10 @@ fn an_erased_message_is_gone_for_readers_workers_and_disks() {
         assert_eq!(dev.read(room), "before\nafter\n");
         assert_eq!(dev.ok(&format!("unibusctl consume {room} work --until-empty --lines")), "before\nafter\n");
     }
+
+    let said = dev.fails("unibusctl backup create saved && unibusctl backup extract saved team --as copy", &[0]);
+    assert!(said.contains("left out 1 message that `room erase` had removed"), "{said}");
+    assert_eq!(dev.read("copy"), "before\nafter\n");
 }
 
 #[test]

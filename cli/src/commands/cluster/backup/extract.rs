@@ -106,7 +106,7 @@ fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Outp
             json!({
                 "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known,
                 "left_out": counts.left_out, "unreadable": counts.unreadable, "files_without_content": counts.hollow,
-                "members": members.added, "members_left_out": members.left_out,
+                "erased": counts.erased, "members": members.added, "members_left_out": members.left_out,
             })
         },
         || {
@@ -120,6 +120,9 @@ fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Outp
              those that have not expired, {WHOLE}",
             count(counts.left_out, "message")
         ));
+    }
+    if counts.erased > 0 {
+        out.talk(format!("note: left out {} that `room erase` had removed", count(counts.erased, "message")));
     }
     if counts.unreadable > 0 {
         out.talk(format!(
@@ -205,7 +208,12 @@ async fn done_before(
         }
     }
     match newest.is_some_and(|newest| from == Some(&*place(&saved.row.subject, newest))) {
-        true => Ok(Some(Counts { known: messages, left_out: entries.skipped(), ..Counts::default() })),
+        true => Ok(Some(Counts {
+            known: messages,
+            left_out: entries.skipped(),
+            erased: entries.erased(),
+            ..Counts::default()
+        })),
         false => Err(other_content(new, "other messages, or a partial copy that is more than a day old")),
     }
 }
@@ -314,6 +322,8 @@ struct Counts {
     bare: u64,
     /// Messages that are not copied because they have a time to live.
     left_out: u64,
+    /// Messages that were erased before the backup.
+    erased: u64,
     /// Messages that are not copied because this device cannot decrypt them.
     unreadable: u64,
     /// Files that this run has copied without their content.
@@ -402,7 +412,7 @@ impl Copy {
         }
         self.flush(saved).await?;
         self.settle(0).await?;
-        Ok(Counts { left_out: deliveries.skipped(), ..self.counts })
+        Ok(Counts { left_out: deliveries.skipped(), erased: deliveries.erased(), ..self.counts })
     }
 
     /// Publishes the messages of the batch.

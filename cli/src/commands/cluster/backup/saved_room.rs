@@ -1,5 +1,6 @@
 //! A room of a backup: its state, and its entries one after another.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -41,6 +42,8 @@ pub struct SavedRoom {
     pub keys: Arc<SavedKeys>,
     /// Its members, by handle.
     pub members: Vec<(String, MemberRow)>,
+    /// The erased messages whose content the backup may still have.
+    erasing: BTreeSet<u64>,
     owner: FileOwner,
     files: Vec<SavedFile>,
 }
@@ -86,12 +89,14 @@ impl SavedRoom {
         for first in keys.first_rows() {
             shard.rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
         }
-        Ok(Self { id, row, keys: keys.into(), members: shard.members(id)?, owner: shard.owner, files })
+        let members = shard.members(id)?;
+        Ok(Self { id, row, keys: keys.into(), members, erasing: shard.erasing(id)?, owner: shard.owner, files })
     }
 
-    /// Its entries, from the oldest one that was kept, without messages that had a time to live: they were to be gone.
+    /// Its entries, from the oldest one that was kept, without messages that were erased or had a time to live: they were to
+    /// be gone.
     pub fn entries(&self) -> Entries<'_> {
-        Entries { room: self, files: self.files.iter(), reading: None, next: self.row.floor, skipped: 0 }
+        Entries { room: self, files: self.files.iter(), reading: None, next: self.row.floor, skipped: 0, erased: 0 }
     }
 }
 
@@ -148,6 +153,16 @@ impl<'a> Snapshot<'a> {
             _ => false,
         })?;
         Ok(members)
+    }
+
+    /// The sequences of a room's erased messages that were not wiped yet.
+    fn erasing(&self, room: RoomId) -> Result<BTreeSet<u64>> {
+        let mut sequences = BTreeSet::new();
+        self.rows_from(&Key::Erasing(room, 0).encode(), |key, _| match Key::parse(key) {
+            Some(Key::Erasing(of, sequence)) if of == room => sequences.insert(sequence),
+            _ => false,
+        })?;
+        Ok(sequences)
     }
 
     /// The subjects of all rooms.
@@ -245,6 +260,7 @@ pub struct Entries<'a> {
     /// Sequence of the next entry.
     next: u64,
     skipped: u64,
+    erased: u64,
 }
 
 /// The file that is being read.
@@ -268,6 +284,11 @@ impl Entries<'_> {
     /// Number of messages that were left out so far because they have a time to live.
     pub fn skipped(&self) -> u64 {
         self.skipped
+    }
+
+    /// Number of messages that were left out so far because they were erased.
+    pub fn erased(&self) -> u64 {
+        self.erased
     }
 
     fn read_next(&mut self) -> Result<Option<Delivery>> {
@@ -300,10 +321,15 @@ impl Entries<'_> {
             let expires = expires_ms(&record.delivery.bytes) > 0;
             let delivery = Delivery::decode(record.delivery.bytes);
             let delivery = delivery.map_err(|error| damaged(&reading.from.path, error.to_string(), "an entry"))?;
-            if !expires {
+            // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
+            let is_wiped = matches!(&delivery.entry, Some(Entry::Part(part)) if part.body.is_empty());
+            if self.room.erasing.contains(&sequence) || (is_wiped && !expires) {
+                self.erased += 1;
+            } else if expires {
+                self.skipped += u64::from(is_wiped || matches!(delivery.entry, Some(Entry::Message(_))));
+            } else {
                 return Ok(Some(delivery));
             }
-            self.skipped += u64::from(matches!(delivery.entry, Some(Entry::Message(_))));
         }
     }
 
