@@ -71,7 +71,7 @@ impl Eraser {
                 _ => {}
             }
         }
-        let keeper = self.client.publisher(&kept_room()).open().await?;
+        let keeper = self.client.publisher(kept_room()).open().await?;
         self.keep(&keeper).await?;
         let secret = self.body("secret");
         let wipe = match self.random.below(3) {
@@ -107,7 +107,7 @@ impl Eraser {
     }
 
     async fn purge(&mut self, keeper: &Publisher, secret: &str) -> Result<Wipe, Error> {
-        let publisher = self.client.publisher(&purged_room()).open().await?;
+        let publisher = self.client.publisher(purged_room()).open().await?;
         let mut last = publisher.send(secret.to_owned()).await?.sequence;
         for _ in 0..self.random.between(1, 8) {
             last = publisher.send("x".repeat(BULK_BYTES)).await?.sequence;
@@ -119,7 +119,7 @@ impl Eraser {
 
     /// Publishes a message that expires behind one that stays, so that retention cannot drop it.
     async fn let_expire(&self, secret: &str) -> Result<Wipe, Error> {
-        let publisher = self.client.publisher(&kept_room()).ttl(TTL).open().await?;
+        let publisher = self.client.publisher(kept_room()).ttl(TTL).open().await?;
         publisher.send(secret.to_owned()).await?;
         SimRuntime::sleep(POLL).await;
         self.client.begin_wipe(&kept_room()).await
