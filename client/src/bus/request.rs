@@ -326,7 +326,10 @@ impl Listener {
     /// Returns the next readable message that belongs to a request. Not cancel safe.
     pub async fn next(&mut self) -> Result<Heard, Error> {
         loop {
-            let item = self.subscription.next().await.ok_or_else(subscription_ended)??;
+            let item = match self.subscription.next().await.ok_or_else(subscription_ended)? {
+                Err(error) if error.is_cut_of_kept_room() => continue,
+                item => item?,
+            };
             match self.opener.open(item).await {
                 Ok((Item::Message(message), None)) if message.room_id == self.room => {
                     self.unreadable.remove(&message.device);

@@ -187,6 +187,9 @@ impl<P: Platform> Talk<P> {
             };
             let Some(next) = next else { return Ok(None) };
             let ended = || Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one");
+            if matches!(&next, Some(Err(error)) if error.is_cut_of_kept_room()) {
+                continue;
+            }
             // A message that was taken is handled, however long its key takes.
             let (Item::Message(message), None) = self.opener.open(next.ok_or_else(ended)??).await? else { continue };
             if let Some(heard) = heard(message) {

@@ -56,6 +56,11 @@ impl Error {
         self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
     }
 
+    /// True if this is the news of a cut in a room that still exists. Every room keeps its creation, at sequence 0.
+    pub(crate) fn is_cut_of_kept_room(&self) -> bool {
+        self.cut().is_some_and(|cut| cut.0 > 0)
+    }
+
     /// The error for which [`cut`](Self::cut) returns `sequence`.
     pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
         Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
