@@ -152,7 +152,7 @@ impl<P: Platform> Client<P> {
             room: Some(room.wire()),
             name: self.consumer_name(name),
             settings: Some(named),
-            start: Some(start.unwrap_or(Start::Latest).wire()),
+            start: start.map(Start::wire),
             keeps_unset: true,
             moves,
             key_header: key.into(),

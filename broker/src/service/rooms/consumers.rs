@@ -18,10 +18,10 @@ use unibus_proto::log::{
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
-    AckRequest, AckResponse, Consumer, Delivery, ExplainDeliveryRequest, ExplainDeliveryResponse, FetchRequest,
-    FetchResponse, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest, ListDeadResponse,
-    PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, RoomRef, Settlement,
-    StoredMessage, delivery, start_from::From,
+    AckRequest, AckResponse, Consumer, Delivery, Earliest, ExplainDeliveryRequest, ExplainDeliveryResponse,
+    FetchRequest, FetchResponse, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest,
+    ListDeadResponse, PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, RoomRef,
+    Settlement, StoredMessage, delivery, start_from::From,
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
@@ -143,7 +143,14 @@ impl<E: Env> Service<E> {
             self.needs_level(&format!("consumer {}: ordering by key", asked.name), KEYS_LEVEL).await?;
         }
         let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
-        let start = request.start.and_then(|start| start.from).unwrap_or(From::Latest(Latest {}));
+        let replica = self.shards().group(asked.access.shard)?;
+        let start = match request.start.and_then(|start| start.from) {
+            Some(start) => start,
+            None if replica.view(|machine| machine.awaits_first_consumer(asked.access.room)) => {
+                From::Earliest(Earliest {})
+            }
+            None => From::Latest(Latest {}),
+        };
         let next_sequence = self.start_position(&asked.access, start).await?;
         let put = ConsumerPut {
             consumer: asked.reference(),

@@ -55,14 +55,23 @@ async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out
     let subjects = subjects(client, rooms).await?;
     let existed = has_filter(client, rooms, name).await? || !in_rooms(client, subjects.clone(), name).await?.is_empty();
     let is_done = for_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
-    if !is_done.during(format!("remove consumer {name} of {rooms}"))? {
+    let is_done = is_done.during(format!("remove consumer {name} of {rooms}"))?;
+    if !is_done {
         for subject in &subjects {
             client.remove_consumer(subject, name).await.during(format!("remove consumer {name} of {subject}"))?;
         }
     }
 
-    let value = || json!({ "name": name.as_str(), "existed": existed });
+    let kept = if is_done { in_rooms(client, subjects, name).await?.len() as u64 } else { 0 };
+    let value = || json!({ "name": name.as_str(), "existed": existed, "kept_in_rooms": kept });
     out.either("consumer_removed", value, || format!("{name}\t{}", if existed { "removed" } else { "not found" }))?;
+    if kept > 0 {
+        out.talk(format!(
+            "warning: consumer {name} stays in {}, which another of your filters still selects; to remove it there, name \
+             that filter or each room\nnext: unibusctl consumer list '{rooms}'",
+            count(kept, "room")
+        ));
+    }
     if !existed {
         out.hint(format!(
             "you have no consumer {name} in {rooms}, so nothing was removed\nnext: unibusctl consumer list '{rooms}'"
@@ -77,7 +86,7 @@ pub fn of_owner(client: Client, owner: Option<&Handle>) -> Client {
 }
 
 /// The option that a suggested command needs to name the same consumer.
-fn owner_flag(client: &Client) -> String {
+pub fn owner_flag(client: &Client) -> String {
     client.consumers_of().map_or_else(String::new, |owner| format!(" --owner {owner}"))
 }
 
@@ -136,6 +145,12 @@ async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerNa
         return Err(Failure::of_code(ErrorCode::ConsumerNotFound, message).remedy(remedy));
     }
     Ok(with)
+}
+
+/// The rooms that a filter selects and that have the consumer now.
+pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
+    let found = in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }
 
 /// The consumer of this name in each of the rooms that has one, with the room.

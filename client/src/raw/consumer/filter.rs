@@ -82,8 +82,8 @@ impl<P: Platform> Client<P> {
         self.change_filter(Kind::Change, filter, name, update).await
     }
 
-    /// Removes the consumers of a name from the rooms of a filter, and those over this or narrower filters. None is no
-    /// error.
+    /// Removes the consumers of a name from the rooms of a filter, and those over this or narrower filters. A room that
+    /// another filter of that name still selects keeps its consumer. None is no error.
     pub async fn remove_filter_consumer(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<(), Error> {
         self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
     }

@@ -14,7 +14,7 @@ use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject};
 
 use super::cursor::Cursor;
 use super::settings::{checked, checked_sharing, other_key, with_unset};
-use super::{ConsumerId, changing, delete, save};
+use super::{ConsumerId, awaits_first_consumer, changing, delete, save};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
@@ -193,7 +193,7 @@ fn run<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, room
         sweep.after_room = room_id.to_bytes();
         if selects(&id.filter, &before) {
             changing(step, (room_id, &before), |step, room| {
-                sweep_room(step, (&id.in_room(room_id), room), &sweep, &same_name)
+                sweep_room(step, (&id.in_room(room_id), room), (&id.filter, &sweep), &same_name)
             });
         }
     }
@@ -207,12 +207,14 @@ fn run<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, room
 fn sweep_room<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (&ConsumerId, &mut RoomRow),
-    sweep: &SweepRow,
+    (swept, sweep): (&SubjectFilter, &SweepRow),
     same_name: &[(FilterId, FilterRow)],
 ) {
     let filter = narrowest(same_name, room);
     let mut known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
-    if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms) {
+    // A room that another filter still selects needs the consumer, with its position.
+    let is_needed = same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && selects(&other.filter, room));
+    if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
         delete(step, id, row);
         retention::remind_of_work(step, (id.room, room));
         leave_out(step, id, room);
@@ -281,7 +283,8 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
         return;
     }
     let has_messages = room.next_sequence > room.roster_height + 1;
-    let takes_earlier = has_messages && (filter.from_earliest || room.created_ms >= filter.created_ms);
+    let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
+    let takes_earlier = has_messages && (wants_earlier || awaits_first_consumer(step.rows, id.room, room));
     // Jobs that the user can never decrypt would wait for ever. A work queue would delete them if they were skipped.
     let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);

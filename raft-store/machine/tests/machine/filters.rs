@@ -137,3 +137,20 @@ fn ticks_finish_a_sweep_over_more_rooms_than_one_entry_takes() {
     log.pass(0);
     assert_eq!(with_consumer(&log), 2_100);
 }
+
+#[test]
+fn a_room_keeps_its_consumer_while_another_filter_selects_it() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    put_filter(&mut log);
+    log.apply(change(Kind::Put, "jobs.*", ConsumerChange::default()));
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["a"]));
+
+    for _ in 0..2 {
+        log.apply(change(Kind::Remove, "jobs.*", ConsumerChange::default()));
+    }
+    assert_eq!(fetch(&mut log, 9), [(1, 1)]);
+    log.apply(change(Kind::Remove, "jobs.>", ConsumerChange::default()));
+    assert_eq!(in_room(&log, ROOM), None);
+}
