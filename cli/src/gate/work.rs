@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{Job, JobOutcome, Jobs, Message, Start};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
 use unibus_proto::position::Sequence;
@@ -65,7 +65,7 @@ pub async fn put(
     let mut options = Options::of(request.uri())?;
     let from = options.take("from", parse::start_at)?;
     options.finish("from")?;
-    let room = gate.rooms.get(&room).await?;
+    let room = gate.rooms.get_now(&room).await?;
     let moves = matches!(from, Some(StartAt::Sequence(_)));
     let start = from.map(Start::from);
     let put = room.bus.change_consumer(room.id, name.as_str(), ConsumerSettings::default(), start, moves);
@@ -84,16 +84,30 @@ pub async fn fetch(
     let count = options.number("count", 1..=100)?.unwrap_or(1) as u32;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
     options.finish("count, wait")?;
-    let room = gate.rooms.get(&room).await?;
-    let step = format!("fetch from {name} of {}", room.subject);
-    let jobs = jobs(&room, name)?;
-    let fetched = tokio::select! {
-        fetched = jobs.fetch(count, wait) => fetched.during(&step)?,
-        () = gate.stop.wanted() => Vec::new(),
+    let step = format!("fetch from {name} of {room}");
+    let mut room = gate.rooms.get(&room).await?;
+    let (timeline, fetched) = loop {
+        let timeline = timeline(&room);
+        let jobs = jobs(&room, name.clone())?;
+        let fetched = tokio::select! {
+            fetched = jobs.fetch(count, wait) => fetched,
+            () = gate.stop.wanted() => Ok(Vec::new()),
+        };
+        let is_closed = fetched.as_ref().is_err_and(|error| error.code == ErrorCode::RoomClosed);
+        let successor = if is_closed { gate.rooms.get_now(&room.subject).await.ok() } else { None };
+        match successor.filter(|successor| successor.id != room.id) {
+            Some(successor) => room = successor,
+            None => break (timeline, fetched.during(&step)?),
+        }
     };
     // The gate cannot tell whether its caller still works on a job, so it extends no lease.
     let messages: Vec<_> = fetched.into_iter().map(|job| describe_job(&job.detach())).collect();
-    Ok(object("fetched", json!({ "messages": messages })))
+    Ok(object("fetched", json!({ "messages": messages, "timeline": timeline })))
+}
+
+/// Names the timeline to which sequences belong. It changes when a room is created again, or the cluster is restored.
+fn timeline(room: &Room) -> String {
+    format!("{}-{}", room.id, room.known_history())
 }
 
 /// The JSON form of a job: its message, with the number of deliveries.
@@ -110,6 +124,8 @@ struct Settled {
     done: Vec<u64>,
     failed: Vec<u64>,
     later: Vec<u64>,
+    /// The timeline of the fetch.
+    timeline: Option<String>,
 }
 
 /// Records results.
@@ -132,10 +148,22 @@ pub async fn settle(
     if count == 0 || count > UNACKED_MAX as usize {
         return Err(Problem::invalid(format!("found {count} sequences, expected 1 to {UNACKED_MAX}")));
     }
-    let room = gate.rooms.get(&room).await?;
+    let Settled { done, failed, later, timeline: fetched_in } = settled;
+    let mut room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
+    if let Some(fetched_in) = fetched_in.filter(|fetched_in| *fetched_in != timeline(&room)) {
+        // Another gate may have seen the change first.
+        room = gate.rooms.get_now(&room.subject).await?;
+        if fetched_in != timeline(&room) {
+            let message = format!(
+                "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
+                 their sequences may name other messages; nothing was changed"
+            );
+            let problem = Problem::new(StatusCode::GONE, ErrorCode::RoomClosed, message);
+            return Err(problem.remedy("drop these results, and fetch again"));
+        }
+    }
     let jobs = jobs(&room, name)?;
-    let Settled { done, failed, later } = settled;
     for (list, outcome) in [(done, JobOutcome::Done), (failed, JobOutcome::DeadLetter), (later, JobOutcome::Retry)] {
         jobs.settle_sequences(list.into_iter().map(Sequence).collect(), outcome).await.during(&step)?;
     }

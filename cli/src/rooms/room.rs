@@ -91,6 +91,11 @@ impl Rooms {
         self.get_within(subject, LOOKUP_LIFETIME).await
     }
 
+    /// Like [`get`](Self::get), but always with a lookup.
+    pub async fn get_now(&self, subject: &Subject) -> Result<Arc<Room>> {
+        self.get_within(subject, Duration::ZERO).await
+    }
+
     /// Like [`get`](Self::get), without a lookup if the subject is known. Use it only for [`Room::publish`], which
     /// finds a new room by itself.
     pub async fn get_to_publish(&self, subject: &Subject) -> Result<Arc<Room>> {
@@ -114,7 +119,7 @@ impl Rooms {
         if !published.as_ref().map_or_else(is_gone, |published| published.first.duplicate) {
             return published;
         }
-        let current = self.get_within(subject, Duration::ZERO).await?;
+        let current = self.get_now(subject).await?;
         if current.id == room.id { published } else { current.publish_once(key, messages, ttl).await }
     }
 

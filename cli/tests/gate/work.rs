@@ -68,6 +68,28 @@ fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
     assert_eq!((&state["waiting"], &state["dead"]), (&1.into(), &0.into()), "{state}");
 }
 
+#[test]
+fn a_late_result_does_not_settle_the_job_of_a_new_room() {
+    let node = Node::start();
+    let gate = Gate::start(&node, "");
+    let consumer = "/rooms/ops.jobs/consumers/w";
+    let fetch_from_new_room = |job: &str| {
+        node.ok("room create ops.jobs --plaintext --retain work");
+        node.ok(&format!("pub ops.jobs {job}"));
+        node.ok("consumer put ops.jobs w");
+        let fetched = gate.post(&format!("{consumer}/fetch?wait=30s"), "").json(200);
+        assert_eq!(fetched["messages"][0]["text"], job, "the first consumer of a work queue gets the waiting job");
+        format!("{{\"done\":[1],\"timeline\":{}}}", fetched["timeline"])
+    };
+    let late = fetch_from_new_room("old");
+    node.ok("room remove ops.jobs --yes");
+    let current = fetch_from_new_room("new");
+
+    assert_eq!(gate.post(&format!("{consumer}/settle"), &late).code(410), "ROOM_CLOSED");
+    assert!(node.ok("explain ops.jobs 1 --consumer w").starts_with("held"));
+    gate.post(&format!("{consumer}/settle"), &current).json(200);
+}
+
 fn unchunked(body: &str) -> String {
     let (mut text, mut rest) = (String::new(), body);
     while let Some((length, more)) = rest.split_once("\r\n") {
