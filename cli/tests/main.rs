@@ -13,4 +13,5 @@ mod live;
 mod node;
 mod offline;
 mod org;
+mod queues;
 mod steps;

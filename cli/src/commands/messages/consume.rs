@@ -17,7 +17,7 @@ use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-use super::consumer::{check_rooms, find, of_owner, stored_rooms};
+use super::consumer::{check_rooms, find, of_owner, owner_flag, rooms_with};
 use super::program::environment::Environment;
 use super::program::relay::Relays;
 use super::program::{self, Input, NotStarted, Outputs, Program};
@@ -381,9 +381,12 @@ impl Work {
             return self.out.talk(with_schema("message_failed", value).to_string());
         }
         let name = &self.name;
+        let owner = owner_flag(self.bus.client());
         let became = match is_dead {
             true => {
-                format!("set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}")
+                format!(
+                    "set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}{owner}"
+                )
             }
             false if deliveries >= deliveries_max => {
                 "the message will be delivered again instead of becoming a dead letter, because the consumer already \
@@ -401,7 +404,7 @@ impl Work {
         if let Some(subject) = rooms.as_subject() {
             return self.check_left_in(&subject).await;
         }
-        for subject in stored_rooms(self.bus.client(), rooms).await? {
+        for subject in rooms_with(self.bus.client(), rooms, &self.name).await? {
             self.check_left_in(&subject).await?;
         }
         Ok(())
@@ -433,12 +436,13 @@ impl Work {
         if state.undelivered > 0 {
             left.push(format!("{} not delivered yet", count(state.undelivered, "message")));
         }
+        let owner = owner_flag(self.bus.client());
         let remedy = match state.dead {
             _ if state.paused => {
-                format!("the consumer is paused; to resume it: unibusctl consumer resume {subject} {name}")
+                format!("the consumer is paused; to resume it: unibusctl consumer resume {subject} {name}{owner}")
             }
-            0 => format!("unibusctl consumer list {subject}"),
-            _ => format!("unibusctl consumer retry {subject} {name}"),
+            0 => format!("unibusctl consumer list {subject}{owner}"),
+            _ => format!("unibusctl consumer retry {subject} {name}{owner}"),
         };
         let message = format!(
             "consume {name} of {subject}: the worker stopped, but the consumer still has unfinished messages: {}",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use unibus_client::{Client, DeadLetter, DeadLetters, Item};
+use unibus_client::{Client, DeadLetters, Item};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -88,8 +88,9 @@ async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: 
     out.table(&columns.collect::<Vec<_>>(), &rows)?;
     if let Some((subject, sequence)) = first {
         out.hint(format!(
-            "next: unibusctl consumer dead show {subject} {name} {sequence}; then use `consumer dead retry` to \
-             deliver the message again, or `consumer dead drop` to give up on it"
+            "next: unibusctl consumer dead show {subject} {name} {sequence}{}; then use `consumer dead retry` to \
+             deliver the message again, or `consumer dead drop` to give up on it",
+            owner_flag(client)
         ));
     }
     Ok(())
@@ -97,13 +98,18 @@ async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: 
 
 async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence: u64, out: Output) -> Result<()> {
     let step = format!("dead message {sequence} of {name} in {subject}");
+    let named = named(client, subject, name);
     let mut letters = letters(client, subject, name)?;
     let dead = letters.list().await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
         let message = format!("{step}: this message is not set aside as a dead letter");
-        return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
+        return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {named}")));
     };
-    let found = read(&mut letters, (subject, name, sequence), &step).await?;
+    let found = letters
+        .read(sequence)
+        .await
+        .during(&step)?
+        .ok_or_else(|| without_content(&named, &[sequence]).during(&step))?;
     let mut sink = Sink::new(Form::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
@@ -111,26 +117,23 @@ async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence:
     }
     sink.flush()?;
     out.hint(format!(
-        "this message was set aside as a dead letter; reason: {}\nnext: unibusctl consumer dead retry {subject} \
-         {name} {sequence}",
+        "this message was set aside as a dead letter; reason: {}\nnext: unibusctl consumer dead retry {named} \
+         {sequence}",
         reason(&dead)
     ));
     Ok(())
 }
 
-/// Reads a dead message. One whose time to live is over is still dead, and can only be dropped.
-pub(super) async fn read(
-    letters: &mut DeadLetters,
-    (subject, name, sequence): (&Subject, &ConsumerName, u64),
-    step: &str,
-) -> Result<DeadLetter> {
-    letters.read(sequence).await.during(step)?.ok_or_else(|| {
-        let message = format!(
-            "{step}: there is no message with this sequence number: the number belongs to a part of an uploaded file, \
-             the message has expired, or the room has not reached this number yet"
-        );
-        Failure::local(message).remedy(format!("unibusctl consumer dead drop {subject} {name} {sequence}"))
-    })
+/// The words that stand for a consumer in a suggested command.
+pub(super) fn named(client: &Client, subject: &Subject, name: &ConsumerName) -> String {
+    format!("{subject} {name}{}", owner_flag(client))
+}
+
+/// The failure for dead messages that have expired or were erased. They are still dead, and can only be dropped.
+pub(super) fn without_content(named: &str, sequences: &[u64]) -> Failure {
+    let sequences = sequences.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
+    Failure::local(format!("found no message at sequence {sequences}: it has expired or was erased"))
+        .remedy(format!("unibusctl consumer dead drop {named} {sequences}"))
 }
 
 /// The rooms whose dead messages are meant; sequences need a single one.
@@ -152,8 +155,7 @@ async fn chosen_rooms(
 /// The dead messages of these sequences, or all; fails if one of them is not dead.
 pub(super) async fn chosen_messages(
     letters: &DeadLetters,
-    subject: &Subject,
-    name: &ConsumerName,
+    named: &str,
     sequences: &[u64],
     step: &str,
 ) -> Result<Vec<DeadMessage>> {
@@ -163,7 +165,7 @@ pub(super) async fn chosen_messages(
         sequences.iter().find(|sequence| dead.binary_search_by_key(*sequence, |dead| dead.sequence).is_err())
     {
         let message = format!("{step}: sequence {other} is not set aside as a dead letter; nothing was changed");
-        return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {subject} {name}")));
+        return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {named}")));
     }
     dead.retain(|dead| sequences.is_empty() || sequences.contains(&dead.sequence));
     Ok(dead)
@@ -199,7 +201,9 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
              left unchanged",
             wanted.len()
         );
-        return Err(Failure::local(message).during(step).remedy(format!("unibusctl consumer list {subject}")));
+        let remedy = format!("unibusctl consumer dead list {}", named(client, subject, name));
+        let failure = Failure::local(message).during(step).remedy(remedy);
+        return Err(if retried > 0 { failure.partly() } else { failure });
     }
     Ok(retried)
 }
@@ -249,7 +253,7 @@ async fn give_up(
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
         let step = format!("drop the dead letters of {name} in {subject}");
         let letters = letters(client, subject, name)?;
-        let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
+        let chosen = chosen_messages(&letters, &named(client, subject, name), sequences, &step).await?;
         let chosen: Vec<_> = chosen.iter().map(|dead| dead.sequence).collect();
         letters.discard(&chosen).await.during(step)?;
         let dropped = chosen.len() as u64;

@@ -1,15 +1,15 @@
 //! `explain --consumer`: the reason why a consumer does or does not deliver a message.
 
 use serde_json::json;
-use unibus_client::Client;
+use unibus_client::{Client, Error};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::explain_delivery_response::State;
-use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
+use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse, delivery::Entry};
 
-use super::{dead, owner_flag};
+use super::dead;
 use crate::exit::Result;
 use crate::output::{Output, thousands};
 use crate::session::During;
@@ -25,9 +25,13 @@ pub async fn explain(
     let step = format!("explain message {sequence} of {subject} for consumer {name}");
     let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
     let head = client.room(subject).await.during(&step)?.head;
-    let named = format!("{subject} {name}{}", owner_flag(client));
+    let named = dead::named(client, subject, name);
     let (state, words) = match sequence > head {
         true => ("absent", format!("the room ends at sequence {head}")),
+        false if is_to_come(found.state()) && !holds_job(client, subject, sequence).await.during(&step)? => (
+            "done",
+            "it holds no job: it is a change of the room or a part of a file, or it has expired or was erased".into(),
+        ),
         false => in_words(&found, sequence, &named),
     };
     let value = || {
@@ -43,6 +47,16 @@ pub async fn explain(
         })
     };
     out.either("explain_delivery", value, || format!("{state}: {words}"))
+}
+
+/// Returns whether a consumer would still deliver an entry in this state, if it were a job.
+fn is_to_come(state: State) -> bool {
+    matches!(state, State::New | State::Waiting | State::BehindKey)
+}
+
+async fn holds_job(client: &Client, subject: &Subject, sequence: u64) -> std::result::Result<bool, Error> {
+    let found = client.fetch(subject, sequence, 1).await?.deliveries;
+    Ok(found.iter().any(|delivery| matches!(delivery.entry, Some(Entry::Message(_)))))
 }
 
 /// The state's name and its explanation. `named` stands for the consumer in commands.
@@ -95,7 +109,7 @@ fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'s
             "done",
             "it was acknowledged, or it holds no job, or the consumer began after it or was reset past it".into(),
         ),
-        State::Deleted => ("deleted", "the room's retention or a purge has deleted it".into()),
+        State::Deleted => ("deleted", "the room's retention, a purge or its time to live has deleted it".into()),
         State::Unspecified => ("unknown", "this version of unibusctl does not know its state; upgrade it".into()),
     }
 }

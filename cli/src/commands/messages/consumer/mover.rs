@@ -1,12 +1,12 @@
 //! `consumer dead move`: publishes dead messages to another room, and acknowledges them where they were.
 
-use unibus_client::{Client, DeadLetters, Error, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
+use unibus_client::{Client, DeadLetter, Error, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{DeadMessage, Header, RoomPolicy};
 
-use super::dead::{chosen_messages, letters, read, reason};
+use super::dead::{chosen_messages, letters, named, reason, without_content};
 use crate::commands::messages::origin::Origin;
 use crate::exit::{Failure, Result};
 use crate::session::{During, bus, publisher_on};
@@ -55,31 +55,40 @@ impl<'a> Mover<'a> {
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
         let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
         let mut letters = letters(self.bus.client(), subject, name)?;
-        let chosen = chosen_messages(&letters, subject, name, sequences, &step).await?;
-        for (moved, dead) in chosen.iter().enumerate() {
+        let named = named(self.bus.client(), subject, name);
+        let mut moved = 0;
+        let mut empty = Vec::new();
+        let partly = |failure: Failure, moved| if moved > 0 { failure.partly() } else { failure };
+        for dead in &chosen_messages(&letters, &named, sequences, &step).await? {
             let one = async {
-                self.copy(&mut letters, subject, name, dead).await?;
-                letters.discard(&[dead.sequence]).await.map_err(Failure::from)
+                let Some(found) = letters.read(dead.sequence).await.during("read it")? else { return Ok(false) };
+                self.copy(found, subject, name, dead).await?;
+                letters.discard(&[dead.sequence]).await?;
+                Ok::<_, Failure>(true)
             };
-            one.await.map_err(|failure| {
-                let failure = failure.during(format!("{step}: sequence {}", dead.sequence));
-                if moved > 0 { failure.partly() } else { failure }
-            })?;
+            match one.await {
+                Ok(true) => moved += 1,
+                Ok(false) => empty.push(dead.sequence),
+                Err(failure) => {
+                    return Err(partly(failure.during(format!("{step}: sequence {}", dead.sequence)), moved));
+                }
+            }
         }
-        Ok(chosen.len() as u64)
+        if empty.is_empty() {
+            return Ok(moved);
+        }
+        Err(partly(without_content(&named, &empty).during(format!("{step}: moved {moved}")), moved))
     }
 
     /// Publishes a message to the other room. The time of a known failure tells a repeated command, which publishes nothing
     /// twice within a day, from another death of the same message. Without it, twice is better than not at all.
     async fn copy(
         &mut self,
-        letters: &mut DeadLetters,
+        found: DeadLetter,
         subject: &Subject,
         name: &ConsumerName,
         dead: &DeadMessage,
     ) -> Result<()> {
-        let place = (subject, name, dead.sequence);
-        let found = read(letters, place, "read it").await?;
         if let Some(refusal) = found.refusal {
             let why = format!("it cannot be decrypted on this device: {refusal}");
             return Err(Failure::of_code(ErrorCode::Corrupt, why)

@@ -15,6 +15,8 @@ pub(super) struct Fates {
     is_doubtful: bool,
     /// The first one was refused for good: a retry gets the same refusal, and continues after it.
     is_refused: bool,
+    /// A message failed for another reason than an id that stands for other content.
+    has_other_failure: bool,
 }
 
 impl Fates {
@@ -25,6 +27,14 @@ impl Fates {
         let (first, last) = self.missing.unwrap_or((line, line));
         self.missing = Some((first.min(line), last.max(line)));
         self.is_doubtful |= outcome == Outcome::Unknown;
+        self.has_other_failure |= code != ErrorCode::IdReused;
+    }
+
+    /// The first line whose id stands for other content, if no line failed for another reason. Each line has an id of
+    /// its own, so the lines around it are stored or known as usual.
+    pub fn changed_line(&self, args: &PubArgs) -> Option<u64> {
+        let (first, _) = self.missing.filter(|_| args.lines && args.id.is_some() && !self.has_other_failure)?;
+        Some(first)
     }
 
     /// Records that a message was stored after a failed one: only the nodes know which ones are stored.

@@ -185,6 +185,16 @@ impl Report {
     /// Adds to a failure which messages are stored, and the command that continues from there.
     pub(super) fn judge(&self, failure: Failure, args: &PubArgs, again: Again) -> Failure {
         let (before, fates) = (self.tally.total(), &self.tally.fates);
+        if let Some(line) = fates.changed_line(args) {
+            let message = format!(
+                "{}; line {line} differs from the line that was published under this --id, and is not stored; {} of this \
+                 run stored or known already",
+                failure.message,
+                count(before, "other line")
+            );
+            let failure = Failure { message, ..failure }.remedy("publish new or changed lines with another --id");
+            return if self.tally.stored > 0 { failure.partly() } else { failure };
+        }
         if before == 0 && !fates.is_doubtful() {
             // The nodes would give a named producer the same refusal again.
             return match (fates.is_refused() && args.producer.is_some(), &failure.remedy) {
