@@ -1,6 +1,7 @@
 //! Opening the files of a manifest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -138,7 +139,11 @@ async fn trim<E: Env>(env: &E, dir: &Path, manifest: &[SegmentEntry], keep: &BTr
         let path = &dir.join(&name);
         match listed.get(path) {
             None if keep.contains(path) => {}
-            None => env.disk().remove_file(path).await.map_err(io_at("remove", path))?,
+            None => match env.disk().remove_file(path).await {
+                // Large files are removed in the background, which may have been faster.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                removed => removed.map_err(io_at("remove", path))?,
+            },
             Some(entry) if !entry.sealed => {
                 let file = env.disk().open(path, OpenMode::Write).await.map_err(io_at("open", path))?;
                 file.set_len(entry.length).await.map_err(io_at("cut", path))?;

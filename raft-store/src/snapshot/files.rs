@@ -98,7 +98,7 @@ async fn remove<E: Env>(env: &E, path: &Path) {
 }
 
 fn note(path: &Path, removed: io::Result<()>) {
-    if let Err(error) = removed {
+    if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         tracing::warn!(path = %path.display(), %error, "cannot remove a file that is no longer needed");
     }
 }
