@@ -312,7 +312,7 @@ impl Cursor {
     }
 
     /// Ends the pause of the entries that wait for another delivery.
-    fn hasten(&mut self, from: u64, to: u64) {
+    pub(super) fn hasten(&mut self, from: u64, to: u64) {
         for run in self.unacked.take(from, to) {
             self.unacked.put(if run.waits { UnackedRun { due_ms: run.due_ms.min(self.now), ..run } } else { run });
         }

@@ -29,7 +29,8 @@ use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, CONSUMERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply};
 use unibus_proto::row::{ConsumerRow, RoomRow};
-use unibus_proto::v1::{PutConsumerResponse, Reject};
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{PutConsumerResponse, Reject, Settlement};
 
 pub(crate) use self::check::check;
 use self::cursor::Cursor;
@@ -287,12 +288,34 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
     ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
     ack.reasons.iter().for_each(|reason| dead::note(step.rows, &id, &cursor, reason));
     dead::forget_below(step.rows, &id, &mut cursor.row, &room);
-    changing(step, (id.room, &room), |step, room| {
-        if finished_below(&save(step, &id, cursor, room, false)) > finished {
+    save_settled(step, &id, cursor, &room, finished);
+    Ok(done())
+}
+
+/// Keeps an erased message from holding up the room's consumers: it is no dead letter, and its retry is due at once. A
+/// worker that has the message keeps it, so that the next one with its key is not handed out early.
+pub(crate) fn pass_erased<R: Rows>(step: &mut Step<'_, R>, room: RoomId, sequence: u64) {
+    let dropped = Settlement { first_sequence: sequence, outcome: Outcome::Ack.into(), ..Settlement::default() };
+    for (id, row) in of_room(step.rows, room, usize::MAX) {
+        let finished = finished_below(&row);
+        let mut cursor = Cursor::in_shard(row, step);
+        let before = cursor.clone();
+        cursor.hasten(sequence, sequence + 1);
+        dead::settle(step.rows, &id, &mut cursor.row, &dropped);
+        if cursor != before {
+            let room: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a consumer has its room");
+            save_settled(step, &id, cursor, &room, finished);
+        }
+    }
+}
+
+/// Saves a consumer that had finished the entries below `finished`, and tells retention if it has got further.
+fn save_settled<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, cursor: Cursor, room: &RoomRow, finished: u64) {
+    changing(step, (id.room, room), |step, room| {
+        if finished_below(&save(step, id, cursor, room, false)) > finished {
             retention::remind_of_work(step, (id.room, room));
         }
     });
-    Ok(done())
 }
 
 /// Deletes the consumers of a removed room as far as this entry may, and returns true if none is left.

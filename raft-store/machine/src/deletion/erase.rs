@@ -11,6 +11,7 @@ use unibus_proto::v1::Reject;
 use super::{check_level, wipe};
 use crate::apply::Machine;
 use crate::backlog;
+use crate::consumer;
 use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::mutants;
@@ -44,6 +45,7 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
     })?;
 
     backlog::exclude(step, (id, &room), sequence..sequence + 1);
+    consumer::pass_erased(step, id, sequence);
     let wipe = wipe::begin_next(step);
     rows::put(step.rows, &key, &ErasingRow { wipe });
     step.group.wipes.get_or_insert_default().erasing += 1;

@@ -8,9 +8,11 @@ use unibus_proto::log::{
     WipeDone,
 };
 use unibus_proto::stored::segment::rewritten_id;
-use unibus_proto::v1::RoomRole;
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{ConsumerSettings, RoomRole};
 
 use crate::common::{Log, Person, room_id};
+use crate::consumers::{self, fetch, put, settle_waiting};
 
 const ROOM: &str = "ops.chat";
 
@@ -151,4 +153,25 @@ fn erases_beyond_the_limit_wait_for_the_wipe() {
     log.apply(Command::WipeDone(WipeDone { number: limit }));
     log.apply(erase("alice", limit + 1));
     assert_eq!(log.machine.erasing(None), [(room_id(ROOM), limit + 1)]);
+}
+
+#[test]
+fn an_erased_job_is_no_dead_letter_and_does_not_wait_for_its_retry() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(consumers::ROOM));
+    log.publish(alice.group(consumers::ROOM, "p", 1, &["dead", "waiting", "held"]));
+    log.answer(put("alice", "work", ConsumerSettings { retry_ms: 600_000, ..ConsumerSettings::default() }));
+    assert_eq!(fetch(&mut log, 3).len(), 3);
+    settle_waiting(&mut log, 1, 1, Outcome::Term);
+    settle_waiting(&mut log, 2, 1, Outcome::Nak);
+
+    let room = room_id(consumers::ROOM);
+    for sequence in 1..=3 {
+        log.answer(Command::MessageErase(MessageErase { room_id: room.to_bytes(), user: "alice".into(), sequence }));
+    }
+
+    let dead = log.machine.dead_messages(room, &"alice".parse().unwrap(), &"work".parse().unwrap());
+    assert_eq!(dead, Some(Vec::new()));
+    assert_eq!(fetch(&mut log, 3), [(2, 2)]);
 }
