@@ -214,7 +214,7 @@ pub struct RequestRow {
     pub command_hash: ::prost::bytes::Bytes,
 }
 /// shard: a room.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RoomRow {
     /// Its subject.
     #[prost(string, tag = "1")]
@@ -279,6 +279,19 @@ pub struct RoomRow {
     /// A consumer over a filter has handed out all entries, and is to be put into the index by the next message.
     #[prost(bool, tag = "21")]
     pub wakes_consumers: bool,
+    /// The first entries that were stored after restores, oldest first.
+    #[prost(message, repeated, tag = "22")]
+    pub cuts: ::prost::alloc::vec::Vec<RoomCut>,
+}
+/// The first entry that a room stored after a restore.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomCut {
+    /// Log time of the restore.
+    #[prost(uint64, tag = "1")]
+    pub restore_ms: u64,
+    /// The entry's sequence.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
 }
 /// shard: consecutive entries of a room in one segment, counted together. By room and first sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

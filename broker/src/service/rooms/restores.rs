@@ -23,16 +23,15 @@ impl<E: Env> Service<E> {
     }
 
     /// The first sequence of a room that may name another entry than in `history`; `None` in the current history.
-    pub(super) async fn cut(&self, access: &Access, history: u64) -> Outcome<Option<u64>> {
-        let cut_ms = self.shards().group(access.shard)?.view(|machine| machine.cut_ms(history));
-        let Some(cut_ms) = cut_ms.filter(|_| !mutants::is(mutants::CUT_IGNORED)) else { return Ok(None) };
-        self.first_at(access, cut_ms).await.map(Some)
+    pub(super) fn cut(&self, access: &Access, history: u64) -> Outcome<Option<u64>> {
+        let cut = self.shards().group(access.shard)?.view(|machine| machine.cut(&access.row, history));
+        Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
     /// The cut of a room for a client that has read it in an earlier history.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
         let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        let sequence = self.cut(&access, request.history).await?;
+        let sequence = self.cut(&access, request.history)?;
         Ok(FindCutResponse { sequence, history: self.history_of(access.shard)? })
     }
 

@@ -6,11 +6,11 @@
 //! devices.
 //!
 //! From feature level 9 on, each recovery begins a new *history*, by which clients recognise that their positions are
-//! void. Rooms keep no record of it: log time moves on with the recovery, so a room's *cut* is its first entry that is
-//! not older than that.
+//! void. A room's *cut* is the first sequence that it gives out afterwards. The room records it with that entry, because
+//! retention may delete the entry before a client asks.
 
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
-use unibus_proto::row::{GroupRow, RestoreRow};
+use unibus_proto::row::{GroupRow, RestoreRow, RoomCut, RoomRow};
 use unibus_proto::v1::{Reject, RestoreNotice};
 
 use crate::apply::Machine;
@@ -82,6 +82,14 @@ pub(crate) fn current_history(group: &GroupRow) -> u64 {
     group.restores.last().map_or(0, |restore| restore.history)
 }
 
+/// Records `sequence` as the room's cut if it is the first one since the last restore.
+pub(crate) fn note_cut(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
+    let Some(restore) = group.restores.last() else { return };
+    if room.cuts.last().is_none_or(|cut| cut.restore_ms != restore.at_ms) {
+        room.cuts.push(RoomCut { restore_ms: restore.at_ms, sequence });
+    }
+}
+
 /// True if a client has named another history than the current one.
 pub(crate) fn is_other_history(group: &GroupRow, history: Option<u64>) -> bool {
     group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history(group))
@@ -103,6 +111,14 @@ impl<R: Rows> Machine<R> {
         }
         // The client's history is the first one, or began with a restore that is not in the backup either.
         restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
+    }
+
+    /// The first sequence of a room that may name another entry than in `history`; `None` if that is the current history
+    /// (shard).
+    pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
+        let cut_ms = self.cut_ms(history)?;
+        let cut = room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms);
+        Some(cut.map_or(room.next_sequence, |cut| cut.sequence))
     }
 
     /// The signed notices of the restores, oldest first (meta).

@@ -14,6 +14,7 @@ use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, deliver
 use crate::event::{Event, StoredDelivery};
 use crate::fields::{hash, invalid, reject, require};
 use crate::key::Key;
+use crate::meta::recovery;
 use crate::mutants;
 use crate::room::retention;
 use crate::rows::{self, Rows};
@@ -105,6 +106,9 @@ impl Appender {
     /// Passes the entries to the open segment, and cuts it when it is full.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
         let segment = step.group.segment;
+        if let Some(first) = self.deliveries.first() {
+            recovery::note_cut(&step.group, room, first.sequence.0);
+        }
         retention::count(step, (id, room), segment, &self.deliveries, self.ttl_ms);
         step.events.push(Event::Appended { segment, room: id, deliveries: self.deliveries });
         step.group.segment_bytes += self.bytes;

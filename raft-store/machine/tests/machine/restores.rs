@@ -1,11 +1,11 @@
 //! Restores: each begins a history, and clients of an earlier history change nothing by their old sequences.
 
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerAck, Recovery};
+use unibus_proto::log::{ConsumerAck, Recovery, RoomPurge};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, Settlement};
 
-use crate::common::{Log, Person};
+use crate::common::{Log, Person, room_id};
 use crate::consumers::{ROOM, consumer, fetch, put, which};
 
 /// Applies a restore and returns its log time.
@@ -31,6 +31,27 @@ fn the_cut_is_at_the_first_restore_that_a_client_has_not_seen() {
     assert_eq!(log.machine.cut_ms(150), Some(second_ms), "a history that the second restore has lost");
     assert_eq!(log.machine.cut_ms(250), Some(second_ms), "the same, with a clock that was ahead");
     assert_eq!(log.machine.cut_ms(200), None);
+}
+
+#[test]
+fn a_room_knows_its_cuts_after_their_entries_are_deleted() {
+    let alice = Person::new("alice");
+    let mut log = Log::shard();
+    let cut = |log: &Log, history| log.machine.cut(&log.machine.room(room_id(ROOM)).unwrap(), history);
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["1"]));
+    restore(&mut log, 100);
+    assert_eq!(cut(&log, 0), Some(2));
+
+    restore(&mut log, 200);
+    log.publish(alice.group(ROOM, "p", 2, &["2", "3"]));
+    log.publish(alice.group(ROOM, "p", 4, &["4"]));
+    restore(&mut log, 300);
+    log.publish(alice.group(ROOM, "p", 5, &["5", "6"]));
+    let room_id = room_id(ROOM).to_bytes();
+    log.answer(Command::RoomPurge(RoomPurge { room_id, user: "alice".into(), before_sequence: 7 }));
+
+    assert_eq!([0, 100, 200, 300].map(|history| cut(&log, history)), [Some(2), Some(2), Some(5), None]);
 }
 
 #[test]

@@ -51,7 +51,7 @@ impl<E: Env> Service<E> {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
-            let cut = self.cut(&access, read_in).await?.filter(|cut| *cut < next);
+            let cut = self.cut(&access, read_in)?.filter(|cut| *cut < next);
             restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
             resume.insert(room, cut.unwrap_or(next));
         }
