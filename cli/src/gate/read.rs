@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::stream;
@@ -35,6 +35,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const BEAT: Duration = Duration::from_secs(15);
 /// The type of an answer with events.
 const EVENTS: &str = "text/event-stream";
+const EVENTS_HEAD: [(HeaderName, &str); 2] = [(header::CONTENT_TYPE, EVENTS), (header::CACHE_CONTROL, "no-store")];
 /// The header that names the last event that a reader has seen.
 const LAST_EVENT: &str = "last-event-id";
 
@@ -54,8 +55,10 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
     let room = gate.rooms.get(&room).await?;
-    if let (Some(StartAt::Sequence(from)), Some(history)) = (from, history) {
-        check_cut(&room, from, history).await?;
+    if let (Some(StartAt::Sequence(from)), Some(history)) = (from, history)
+        && let Some((_, problem)) = cut_before(&room, from, history).await?
+    {
+        return Err(problem);
     }
     let from = match last {
         Some(count) => Some(StartAt::Sequence(room.place_of_last(count).await?)),
@@ -63,7 +66,15 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     };
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
     if accepts.contains(EVENTS) {
-        let from = last_event(&parts.headers)?.or(from).unwrap_or(StartAt::Latest);
+        let resumed = last_event(&parts.headers)?;
+        // An id does not name its history, so a reader rather gets messages again than skips some.
+        if let Some(next) = resumed
+            && let Some(history) = room.earlier_history_at(next)
+            && let Some((cut, problem)) = cut_before(&room, next, history).await?
+        {
+            return Ok((EVENTS_HEAD, error_event(&problem, Some(cut))).into_response());
+        }
+        let from = resumed.map(StartAt::Sequence).or(from).unwrap_or(StartAt::Latest);
         let next = place(&room, from).await?;
         let follower = room.follow(next).await?;
         return Ok(events(Reader { gate, token, room, follower, ready: VecDeque::new(), is_over: false }));
@@ -72,21 +83,21 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     range(&gate, &room, from.unwrap_or(StartAt::Earliest), limit.unwrap_or(LIMIT) as usize, wait).await
 }
 
-/// Refuses a position of an earlier history that lies behind the room's cut.
-async fn check_cut(room: &Room, from: u64, history: u64) -> Result<(), Problem> {
+/// The room's cut and its explanation, if a position of an earlier history lies behind it.
+async fn cut_before(room: &Room, from: u64, history: u64) -> Result<Option<(u64, Problem)>, Problem> {
     let step = format!("read {}", room.subject);
     let cut = room.bus.client().find_cut(room.id, history).await.during(&step)?;
-    let Some(Sequence(cut)) = cut.filter(|cut| cut.0 < from) else { return Ok(()) };
+    let Some(Sequence(cut)) = cut.filter(|cut| cut.0 < from) else { return Ok(None) };
     let current = room.bus.room_by_id(room.id).await.during(&step)?.history;
     let message = format!(
         "{step}: the cluster was restored, and has lost the entries from sequence {cut} on; new entries get those \
          sequences again, so continue with from={cut}&history={current}"
     );
-    Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))
+    Ok(Some((cut, Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))))
 }
 
 /// The sequence after the last event that a reader has seen.
-fn last_event(headers: &HeaderMap) -> Result<Option<StartAt>, Problem> {
+fn last_event(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
     let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
     let id = id.to_str().ok().and_then(|id| id.parse::<u64>().ok());
     let problem = || {
@@ -94,7 +105,7 @@ fn last_event(headers: &HeaderMap) -> Result<Option<StartAt>, Problem> {
             "the {LAST_EVENT} header is invalid: expected a number, the id of the last event that you received"
         ))
     };
-    Ok(Some(StartAt::Sequence(id.ok_or_else(problem)?.saturating_add(1))))
+    Ok(Some(id.ok_or_else(problem)?.saturating_add(1)))
 }
 
 /// The sequence that a start stands for; `None` for new messages only.
@@ -199,9 +210,7 @@ impl Reader {
             }
             Err(problem) => {
                 self.is_over = true;
-                // A browser reconnects with the id of the last event, and so continues at the cut of a restore.
-                let id = self.follower.cut().map(|cut| format!("id: {}\n", cut.saturating_sub(1))).unwrap_or_default();
-                Some(format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into())
+                Some(error_event(&problem, self.follower.cut()))
             }
         }
     }
@@ -219,11 +228,16 @@ impl Reader {
     }
 }
 
+/// The event that ends a stream. A browser reconnects with its id, and so continues at the cut of a restore.
+fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
+    let id = cut.map(|cut| format!("id: {}\n", cut.saturating_sub(1))).unwrap_or_default();
+    format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
+}
+
 fn events(reader: Reader) -> axum::response::Response {
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;
         Some((Ok::<_, Infallible>(event), reader))
     });
-    let head = [(header::CONTENT_TYPE, EVENTS), (header::CACHE_CONTROL, "no-store")];
-    (head, Body::from_stream(events)).into_response()
+    (EVENTS_HEAD, Body::from_stream(events)).into_response()
 }

@@ -64,6 +64,8 @@ pub struct Room {
     pub(super) noted_ids: Allowance,
     /// The room's history when it was last looked up; it changes with a restore of the cluster.
     pub(super) history: AtomicU64,
+    /// For each history in which the room was followed, the sequence that followers have not passed.
+    pub(super) followed: Mutex<BTreeMap<u64, u64>>,
     pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
 }
 
@@ -149,6 +151,7 @@ impl Rooms {
             long_producers: Allowance::of_long_producers(),
             noted_ids: Allowance::of_noted_ids(),
             history: AtomicU64::new(found.history),
+            followed: Mutex::default(),
             tail: tokio::sync::Mutex::default(),
         });
 
@@ -199,11 +202,7 @@ impl Room {
 
     /// The sequence of the first of the last `count` messages.
     pub async fn place_of_last(&self, count: u64) -> Result<u64> {
-        let mut left = count;
-        let found = self.bus.look_back(self.id, |_| {
-            left -= 1;
-            left == 0
-        });
-        Ok(found.await.during(format!("read {}", self.subject))?.map_or(0, |seen| seen.sequence.0))
+        let first = self.bus.client().first_of_last(self.id, count).await;
+        Ok(first.during(format!("read {}", self.subject))?.map_or(0, |first| first.0))
     }
 }

@@ -100,6 +100,7 @@ impl Room {
         let step = format!("follow {}", self.subject);
         let messages = self.bus.subscribe(self.subject.as_str()).await.during(&step)?;
         let next = messages.position(self.id).map_or(1, |next| next.0);
+        self.note_followed(&messages, next);
         let ring = Arc::new(Mutex::new(Ring { from: next, next, ..Ring::default() }));
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
@@ -146,10 +147,23 @@ impl Room {
                 // Other entries take a sequence as well.
                 let mut ring = locked(ring);
                 ring.next = ring.next.max(next.0);
+                self.note_followed(&messages, ring.next);
             }
             untold = 0;
             tell();
         }
+    }
+
+    fn note_followed(&self, messages: &Messages, next: u64) {
+        if let Some(history) = messages.history().filter(|_| self.is_stored) {
+            self.followed.lock().insert(history, next);
+        }
+    }
+
+    /// The oldest history in which a follower may have reached the position `next`, unless that is the current one.
+    pub fn earlier_history_at(&self, next: u64) -> Option<u64> {
+        let reached = self.followed.lock().iter().find(|(_, end)| next <= **end).map(|(history, _)| *history);
+        reached.filter(|history| *history != self.known_history())
     }
 
     /// Follows the room from a sequence on, or from now on.

@@ -298,3 +298,17 @@ fn a_slow_reader_holds_up_nobody() {
     }
     assert_eq!(seen, 51);
 }
+
+#[test]
+fn the_last_messages_are_counted_without_erased_ones() {
+    let node = Node::start();
+    node.ok("room create ops.log --plaintext");
+    for text in ["one", "two", "three"] {
+        node.ok(&format!("pub ops.log {text}"));
+    }
+    node.ok("room erase ops.log 3 --yes");
+
+    let page = Gate::start(&node, "").get("/rooms/ops.log?last=2").json(200);
+    let texts: Vec<_> = page["messages"].as_array().unwrap().iter().map(|message| &message["text"]).collect();
+    assert_eq!(texts, ["one", "two"]);
+}

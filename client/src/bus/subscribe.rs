@@ -294,6 +294,11 @@ impl Messages {
         first.or_else(|| subscription.positions().get(&room).copied())
     }
 
+    /// The cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
+    pub fn history(&self) -> Option<u64> {
+        self.subscription.as_ref()?.history()
+    }
+
     /// Saves which messages were seen. Call it before the program ends, if it does not read until the end: a device
     /// takes a message of a room that stores nothing only once.
     ///

@@ -29,18 +29,28 @@ pub struct Seen {
     pub number: u64,
 }
 
+/// The kinds of entries that producers publish.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Message,
+    /// A part of a blob.
+    Part,
+    /// A message that was erased, or whose time to live is over.
+    Emptied,
+}
+
 impl Seen {
-    /// The properties of a message or of a part of a blob, and whether it is a part.
-    fn of(delivery: &Delivery) -> Option<(Self, bool)> {
-        let (message, is_part) = match delivery.entry.as_ref()? {
-            delivery::Entry::Message(message) => (message, false),
-            // Without content, it is a message whose time to live is over.
-            delivery::Entry::Part(part) => (part, !part.body.is_empty()),
+    /// The properties and the kind of an entry that a producer has published.
+    fn of(delivery: &Delivery) -> Option<(Self, Kind)> {
+        let (message, kind) = match delivery.entry.as_ref()? {
+            delivery::Entry::Message(message) => (message, Kind::Message),
+            delivery::Entry::Part(part) if part.body.is_empty() => (part, Kind::Emptied),
+            delivery::Entry::Part(part) => (part, Kind::Part),
             delivery::Entry::Roster(_) => return None,
         };
         let producer = ProducerId::from_bytes(&message.producer_id).ok()?;
         let sequence = Sequence(delivery.sequence);
-        Some((Self { sequence, time_ms: delivery.time_ms, producer, number: message.number }, is_part))
+        Some((Self { sequence, time_ms: delivery.time_ms, producer, number: message.number }, kind))
     }
 }
 
@@ -63,22 +73,33 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         mut is_wanted: impl FnMut(&Seen) -> bool,
     ) -> Result<Option<Seen>, Error> {
-        self.look_back_with_parts(room, |seen, is_part| !is_part && is_wanted(seen)).await
+        self.look_back_with_parts(room, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
     }
 
-    /// Like [`look_back`](Self::look_back), also through the parts of blobs, for which the second argument is true.
+    /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
+    /// or have expired do not count.
+    pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
+        let mut found = 0;
+        let first = self.look_back_with_parts(room, |_, kind| {
+            found += u64::from(kind == Kind::Message);
+            found >= count
+        });
+        Ok(first.await?.map(|seen| seen.sequence))
+    }
+
+    /// Like [`look_back`](Self::look_back), also through the parts of blobs.
     pub(crate) async fn look_back_with_parts(
         &self,
         room: impl Into<RoomKey>,
-        mut is_wanted: impl FnMut(&Seen, bool) -> bool,
+        mut is_wanted: impl FnMut(&Seen, Kind) -> bool,
     ) -> Result<Option<Seen>, Error> {
         let key = room.into();
         let room = self.room(key.clone()).await?;
         let mut to = room.head + 1;
         while to > room.floor {
             let from = to.saturating_sub(TOGETHER).max(room.floor);
-            for (seen, is_part) in self.seen(&key, from, to).await?.into_iter().rev() {
-                if is_wanted(&seen, is_part) {
+            for (seen, kind) in self.seen(&key, from, to).await?.into_iter().rev() {
+                if is_wanted(&seen, kind) {
                     return Ok(Some(seen));
                 }
             }
@@ -88,7 +109,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The messages and parts from one sequence up to, but not including, another.
-    async fn seen(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, bool)>, Error> {
+    async fn seen(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, Kind)>, Error> {
         let platform = &self.core.platform;
         let (mut found, mut next, begun) = (Vec::new(), from, platform.now());
         while next < to {

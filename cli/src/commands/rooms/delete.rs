@@ -38,7 +38,7 @@ pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output)
     client.remove_room(id).await.during(step)?;
     let value = || json!({ "id": id.to_string(), "subject": subject.as_str() });
     out.either("room_removed", value, || format!("{subject}\tremoved"))?;
-    let done = format!("room {subject} is removed");
+    let done = format!("room {subject} is removed and cannot be read");
     let bytes = if wait { wiped(&client, client.begin_wipe(id).await, &done, out).await? } else { WITHIN_AN_HOUR };
     out.hint(format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list"));
     Ok(())
@@ -73,7 +73,7 @@ pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global
     let id = id_of(&room, &step)?;
     let purged = client.purge_room(id, before).await.during(step)?;
     out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
-    let done = format!("room {subject} is purged");
+    let done = format!("the purged part of room {subject} cannot be read");
     let bytes = if wait { wiped(&client, client.begin_wipe(id).await, &done, out).await? } else { WITHIN_AN_HOUR };
     out.hint(format!(
         "{} deleted; {bytes}\nnext: unibusctl room info {subject}",
@@ -96,7 +96,7 @@ pub async fn erase(subject: &Subject, sequence: u64, wait: bool, global: &Global
     let value = || json!({ "subject": subject.as_str(), "sequence": sequence });
     out.either("message_erased", value, || format!("{subject}\t{sequence}\terased"))?;
 
-    let done = format!("message {sequence} of room {subject} is erased");
+    let done = format!("message {sequence} of room {subject} is erased and cannot be read");
     let bytes = match wait {
         true => wiped(&client, Ok(wipe), &done, out).await?,
         false => "the nodes are removing its bytes from their files now",
@@ -125,7 +125,7 @@ async fn wiped(
         Ok(nodes) => ("NODE_DOWN", format!("its bytes may remain on nodes that do not answer: {}", nodes.join(", "))),
         Err(error) => (error.code.as_str(), format!("it is not known whether its bytes are gone: {}", error.message)),
     };
-    let failure = Failure::local(format!("{done} and cannot be read, but {problem}"));
+    let failure = Failure::local(format!("{done}, but {problem}"));
     let failure = Failure { exit: Exit::Partly, code: code.into(), happened: Happened::Partly, ..failure };
     Err(failure.remedy("bring back the nodes that `unibusctl status` shows as down; each removes the bytes by itself"))
 }

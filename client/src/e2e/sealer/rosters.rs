@@ -222,8 +222,9 @@ impl<P: Platform> Sealer<P> {
             let message = format!(
                 "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
                  seen before, such as a member's removal, so nothing was sent. Either a node lies (it is faulty or \
-                 compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster, \
-                 and only if they confirm a restore, run: unibusctl room accept-restore {subject}"
+                 compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster. \
+                 If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`, or you can \
+                 run: unibusctl room accept-restore {subject}"
             );
             Error::new(ErrorCode::Corrupt, message)
         })

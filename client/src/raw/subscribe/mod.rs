@@ -209,6 +209,12 @@ impl<P: Platform> Subscription<P> {
         self.track.positions(&self.queue)
     }
 
+    /// The cluster's history in which the [positions](Self::positions) were read; `None` until a node has responded. Save
+    /// it with them, and pass it to [`Client::find_cut`](crate::Client::find_cut) before you resume.
+    pub fn history(&self) -> Option<u64> {
+        self.track.history
+    }
+
     /// The node that serves the subscription.
     pub fn node(&self) -> Option<&str> {
         self.connection.as_ref().map(|connection| &*connection.node.address)

@@ -36,7 +36,7 @@ pub(super) struct Track {
     start: Start,
     next: BTreeMap<RoomId, u64>,
     /// The cluster's history in which the positions were read; `None` until a node has responded.
-    history: Option<u64>,
+    pub history: Option<u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
     caught_up: bool,
