@@ -36,3 +36,14 @@ fn a_changed_line_under_a_used_id_is_named() {
     assert!(said.contains("line 2 differs") && said.contains("another --id"), "{said}");
     assert_eq!(dev.read("log"), "1\n2\n");
 }
+
+#[test]
+fn a_consumer_that_replaces_another_gets_the_waiting_jobs() {
+    let dev = Dev::start();
+    for (room, rooms) in [("one", "one"), ("many.a", "'many.>'")] {
+        dev.ok(&format!("unibusctl room create {room} --retain work; unibusctl consumer put {rooms} old"));
+        dev.ok(&format!("seq 3 | unibusctl pub {room} --lines"));
+        dev.ok(&format!("unibusctl consumer put {rooms} new; unibusctl consumer remove {rooms} old"));
+        assert_eq!(dev.ok(&format!("unibusctl consume {rooms} new --until-empty --lines")), "1\n2\n3\n");
+    }
+}

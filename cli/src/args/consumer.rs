@@ -282,7 +282,7 @@ pub struct ConsumerPutArgs {
     /// Start position of a new consumer: `earliest`, `latest` or a sequence number [default: latest]
     ///
     /// If the consumer already exists, a sequence number makes it continue at that message, whereas `earliest` and
-    /// `latest` leave its position unchanged. The first consumer of a work queue (`--retain work`) starts at the oldest
+    /// `latest` leave its position unchanged. A new consumer of a work queue (`--retain work`) starts at the oldest
     /// job by default, and with a filter always, because the room would delete the jobs that it passed over.
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,

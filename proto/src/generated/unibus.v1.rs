@@ -5954,8 +5954,7 @@ pub struct PutConsumerRequest {
     /// All its settings, unless `keeps_unset` is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<ConsumerSettings>,
-    /// Start of a new consumer; not set: after the newest entry, or at the oldest one in a room with `until_acked` that has
-    /// no consumer yet.
+    /// Start of a new consumer; not set: after the newest entry, or at the oldest one in a room with `until_acked`.
     #[prost(message, optional, tag = "4")]
     pub start: ::core::option::Option<StartFrom>,
     /// For an existing consumer, settings that are 0 stay unchanged. Nodes below feature level 5 ignore this field.

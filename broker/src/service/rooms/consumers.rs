@@ -143,12 +143,9 @@ impl<E: Env> Service<E> {
             self.needs_level(&format!("consumer {}: ordering by key", asked.name), KEYS_LEVEL).await?;
         }
         let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
-        let replica = self.shards().group(asked.access.shard)?;
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
-            None if replica.view(|machine| machine.awaits_first_consumer(asked.access.room)) => {
-                From::Earliest(Earliest {})
-            }
+            None if asked.access.row.until_acked => From::Earliest(Earliest {}),
             None => From::Latest(Latest {}),
         };
         let next_sequence = self.start_position(&asked.access, start).await?;

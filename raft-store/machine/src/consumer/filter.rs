@@ -14,7 +14,7 @@ use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject};
 
 use super::cursor::Cursor;
 use super::settings::{checked, checked_sharing, other_key, with_unset};
-use super::{ConsumerId, awaits_first_consumer, changing, delete, save};
+use super::{ConsumerId, changing, delete, save};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
@@ -284,7 +284,8 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
     }
     let has_messages = room.next_sequence > room.roster_height + 1;
     let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
-    let takes_earlier = has_messages && (wants_earlier || awaits_first_consumer(step.rows, id.room, room));
+    // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.
+    let takes_earlier = has_messages && (wants_earlier || room.until_acked);
     // Jobs that the user can never decrypt would wait for ever. A work queue would delete them if they were skipped.
     let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);

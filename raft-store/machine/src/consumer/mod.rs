@@ -113,11 +113,6 @@ fn of_room<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, Co
     in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
-/// True if a room is a work queue without consumers. It would delete the jobs that its first consumer passes over.
-fn awaits_first_consumer<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> bool {
-    room.until_acked && of_room(rows, id, 1).is_empty()
-}
-
 /// Writes a consumer with its dead letters and its place in the index. The caller writes `room` if it has changed.
 fn save<R: Rows>(
     step: &mut Step<'_, R>,

@@ -64,11 +64,6 @@ fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
 }
 
 impl<R: Rows> Machine<R> {
-    /// True if a room is a work queue without consumers, whose jobs wait for the first one (shard).
-    pub fn awaits_first_consumer(&self, room: RoomId) -> bool {
-        self.room(room).is_some_and(|row| super::awaits_first_consumer(&self.rows, room, &row))
-    }
-
     fn consumer_row(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(ConsumerId, ConsumerRow)> {
         let id = ConsumerId { room, user: user.clone(), name: name.clone() };
         let row = rows::get(&self.rows, &id.key())?;
