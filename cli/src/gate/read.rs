@@ -29,6 +29,8 @@ use crate::session::During;
 /// Default and largest number of messages in an answer.
 const LIMIT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
+/// The lowest sequence that a message can have.
+const FIRST: u64 = 1;
 /// The longest wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Interval of signs of life; proxies close connections that are silent for longer.
@@ -67,10 +69,8 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
     if accepts.contains(EVENTS) {
         let resumed = last_event(&parts.headers)?;
-        // An id does not name its history, so a reader rather gets messages again than skips some.
         if let Some(next) = resumed
-            && let Some(history) = room.earlier_history_at(next)
-            && let Some((cut, problem)) = cut_before(&room, next, history).await?
+            && let Some((cut, problem)) = cut_before_event(&room, next).await?
         {
             return Ok((EVENTS_HEAD, error_event(&problem, Some(cut))).into_response());
         }
@@ -94,6 +94,19 @@ async fn cut_before(room: &Room, from: u64, history: u64) -> Result<Option<(u64,
          sequences again, so continue with from={cut}&history={current}"
     );
     Ok(Some((cut, Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))))
+}
+
+/// Like [`cut_before`], for a position that does not name its timeline. If in doubt, a reader gets messages twice.
+async fn cut_before_event(room: &Room, next: u64) -> Result<Option<(u64, Problem)>, Problem> {
+    let Some(earlier) = room.earlier_timeline_at(next).filter(|_| next > FIRST) else { return Ok(None) };
+    if earlier.room == room.id {
+        return cut_before(room, next, earlier.history).await;
+    }
+    let message = format!(
+        "read {}: the subject stands for another room now, whose sequences begin again, so continue with from={FIRST}",
+        room.subject
+    );
+    Ok(Some((FIRST, Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))))
 }
 
 /// The sequence after the last event that a reader has seen.

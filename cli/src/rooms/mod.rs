@@ -5,6 +5,7 @@
 //! - [`once`] publishes under an idempotency key, which [`keys`] remembers.
 
 pub mod entry;
+pub mod followed;
 pub mod keys;
 mod once;
 pub mod room;

@@ -13,6 +13,7 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
+use super::followed::Followed;
 use super::keys::{Allowance, Keys};
 use super::tail::Tail;
 use super::writer::{Published, Writers};
@@ -64,8 +65,8 @@ pub struct Room {
     pub(super) noted_ids: Allowance,
     /// The room's history when it was last looked up; it changes with a restore of the cluster.
     pub(super) history: AtomicU64,
-    /// For each history in which the room was followed, the sequence that followers have not passed.
-    pub(super) followed: Mutex<BTreeMap<u64, u64>>,
+    /// Shared with the earlier rooms of the same subject.
+    pub(super) followed: Arc<Mutex<Followed>>,
     pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
 }
 
@@ -138,6 +139,8 @@ impl Rooms {
         let id =
             RoomId::from_bytes(&found.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()));
         let id = id.during(&step)?;
+        let mut open = self.open.lock();
+        let followed = open.values().find(|open| open.room.subject == *subject).map(|open| open.room.followed.clone());
         let room = Arc::new(Room {
             subject: subject.clone(),
             is_stored: found.policy.is_some_and(|policy| policy.persist),
@@ -151,11 +154,10 @@ impl Rooms {
             long_producers: Allowance::of_long_producers(),
             noted_ids: Allowance::of_noted_ids(),
             history: AtomicU64::new(found.history),
-            followed: Mutex::default(),
+            followed: followed.unwrap_or_default(),
             tail: tokio::sync::Mutex::default(),
         });
 
-        let mut open = self.open.lock();
         open.retain(|known, open| *known == id || open.room.subject != *subject);
         if open.len() >= ROOMS_MAX && !open.contains_key(&id) {
             let idle = open.iter().filter(|(_, open)| Arc::strong_count(&open.room) == 1);

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -12,6 +12,7 @@ use unibus_client::{ErrorCode, Item, Messages, Start};
 use unibus_proto::position::Sequence;
 
 use super::entry::Entry;
+use super::followed::Timeline;
 use super::room::{Page, Room};
 use crate::exit::{Failure, Result};
 use crate::session::During;
@@ -156,14 +157,14 @@ impl Room {
 
     fn note_followed(&self, messages: &Messages, next: u64) {
         if let Some(history) = messages.history().filter(|_| self.is_stored) {
-            self.followed.lock().insert(history, next);
+            self.followed.lock().note(Timeline { room: self.id, history }, next, Instant::now());
         }
     }
 
-    /// The oldest history in which a follower may have reached the position `next`, unless that is the current one.
-    pub fn earlier_history_at(&self, next: u64) -> Option<u64> {
-        let reached = self.followed.lock().iter().find(|(_, end)| next <= **end).map(|(history, _)| *history);
-        reached.filter(|history| *history != self.known_history())
+    /// An earlier timeline of the subject in which a follower may have reached the sequence `next`.
+    pub fn earlier_timeline_at(&self, next: u64) -> Option<Timeline> {
+        let current = Timeline { room: self.id, history: self.known_history() };
+        self.followed.lock().earlier(current, next, Instant::now())
     }
 
     /// Follows the room from a sequence on, or from now on.

@@ -312,3 +312,19 @@ fn the_last_messages_are_counted_without_erased_ones() {
     let texts: Vec<_> = page["messages"].as_array().unwrap().iter().map(|message| &message["text"]).collect();
     assert_eq!(texts, ["one", "two"]);
 }
+
+#[test]
+fn events_of_a_room_that_was_created_again_resume_at_its_beginning() {
+    let node = Node::start();
+    let gate = Gate::start(&node, "");
+    let fill = || ["room create log --plaintext", "pub log one", "pub log two"].map(|command| node.ok(command));
+    fill();
+    gate.get("/rooms/log?from=latest&wait=100ms").json(200);
+    node.ok("room remove log --yes");
+    fill();
+    // The gate trusts a lookup for one second.
+    std::thread::sleep(Duration::from_millis(1_100));
+
+    let answer = gate.send("GET", "/rooms/log", &[("accept", "text/event-stream"), ("last-event-id", "2")], b"");
+    assert!(answer.body.starts_with("id: 0\nevent: error\n"), "{}", answer.body);
+}
