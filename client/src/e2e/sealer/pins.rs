@@ -46,6 +46,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         let store = self.store().await?;
         self.check_trusted(state, subject, id, is_encrypted).await?;
+        self.follow_store(state, subject.as_str(), id).await?;
         let place = room_place(subject.as_str());
         let mut known: Option<RoomId> = match state.rooms.get(subject.as_str()) {
             Some(known) => Some(*known),
@@ -108,10 +109,24 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns whether a subject stands for an encrypted room other than `id`, which no admin has replaced.
     pub(super) async fn is_misbound(&self, state: &mut State, subject: &str, id: RoomId) -> Result<bool, Error> {
+        self.follow_store(state, subject, id).await?;
         match state.rooms.get(subject).copied().filter(|known| *known != id) {
             Some(other) => Ok(!self.replace(state, subject, other, id).await?),
             None => Ok(false),
         }
+    }
+
+    /// Forgets that a subject stands for a room other than `id` if another program of this device has replaced that room
+    /// in the store. That program has also removed the records by which this one could verify the replacement.
+    async fn follow_store(&self, state: &mut State, subject: &str, id: RoomId) -> Result<(), Error> {
+        let Some(known) = state.rooms.get(subject).copied().filter(|known| *known != id) else { return Ok(()) };
+        let place = room_place(subject);
+        let is_replaced = self.store().await?.exists()
+            && self.read(|records| records.get::<String>(&place)).await? != Some(known.to_string());
+        if is_replaced {
+            self.let_go(state, subject, known).await?;
+        }
+        Ok(())
     }
 
     /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
