@@ -64,11 +64,13 @@ impl Dev {
         let (home, dir) = (root.join("home"), root.join("dev"));
         let profile = home.join("unibus/profiles/dev.json");
         fs::remove_file(&profile).ok();
-        let process =
-            program(&home).args(["dev", "--dir"]).arg(&dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let log = root.join("dev.log");
+        let errors = fs::File::create(&log).expect("a log");
+        let process = program(&home).args(["dev", "--dir"]).arg(&dir).stdout(Stdio::null()).stderr(errors).spawn();
         let mut dev = Self { process: process.expect("started"), home, dir };
         until("the profile is written once all nodes are ready", || {
-            assert_eq!(dev.process.try_wait().expect("a child"), None, "dev ended");
+            let ended = dev.process.try_wait().expect("a child");
+            assert_eq!(ended, None, "dev ended: {}", fs::read_to_string(&log).unwrap_or_default());
             profile.exists().then_some(())
         });
         dev
@@ -139,11 +141,13 @@ fn dev_heals_stops_and_resumes() {
     dev.stop();
     assert!(!pids.iter().any(|&pid| is_running(pid)), "nodes outlive dev");
 
-    let resumed = Dev::start(root.path());
+    let mut resumed = Dev::start(root.path());
     assert_eq!(fs::read(resumed.dir.join("admin.identity")).expect("still there"), identity);
     // However dev ends, its nodes end too, and the next dev waits for them.
     let pids: Vec<u32> = ["n1", "n2", "n3"].iter().filter_map(|node| resumed.pid(node)).collect();
     signal(resumed.process.id(), Signal::KILL);
+    // A signal takes effect later, and until then the process holds the directory.
+    resumed.process.wait().expect("a child");
     let next = Dev::start(root.path());
     assert!(!pids.iter().any(|&pid| is_running(pid)), "nodes outlive a dev that was killed");
     next.stop();
