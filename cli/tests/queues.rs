@@ -1,6 +1,6 @@
 //! Work queues keep their jobs, and the commands around them say what happened.
 
-use crate::dev::{Dev, until};
+use crate::dev::Dev;
 
 #[test]
 fn a_filter_that_reaches_a_work_queue_takes_its_waiting_jobs() {
@@ -11,21 +11,6 @@ fn a_filter_that_reaches_a_work_queue_takes_its_waiting_jobs() {
 
     dev.ok("unibusctl consumer remove jobs.c w; unibusctl pub jobs.a 4");
     assert_eq!(dev.ok("unibusctl consume 'jobs.>' w --until-empty --lines"), "4\n");
-}
-
-#[test]
-fn a_dead_letter_without_content_does_not_keep_the_others_from_being_moved() {
-    let dev = Dev::start();
-    dev.ok(
-        "unibusctl room create jobs; unibusctl room create failed; unibusctl consumer put jobs w --deliveries-max 1",
-    );
-    dev.ok("unibusctl pub jobs 1; unibusctl pub jobs 2 --ttl 15s; unibusctl pub jobs 3");
-    dev.fails("unibusctl consume jobs w --until-empty -- false", &[3]);
-    until("the second job has expired", || !dev.read("jobs").contains('2'));
-
-    let said = dev.fails("unibusctl consumer dead move jobs w --to failed", &[3]);
-    assert!(said.contains("unibusctl consumer dead drop jobs w 2"), "{said}");
-    assert_eq!(dev.ok("unibusctl sub failed --from earliest --until-end --lines"), "1\n3\n");
 }
 
 #[test]

@@ -105,7 +105,7 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
     sh("ln -s dev plan");
     let [_, said] = sh("unibus-node recover --config dev/n1/node.toml --others-are-lost");
     let steps = printed(&said);
-    assert_eq!(steps.len(), 5, "audit, two plans, two nodes: {said}");
+    assert_eq!(steps.len(), 6, "audit, the notice, two plans, two nodes: {said}");
     let mut nodes = vec![run("n1")];
     until("n1 goes on alone", || {
         environment(&mut Command::new("unibusctl"), home.path()).arg("status").output().unwrap().status.success()
@@ -115,7 +115,7 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
             nodes.push(run(name));
             until("the new node asks to join", || sh("unibusctl node list --all")[0].contains(name));
         }
-        sh(&step);
+        sh(&step.replace("TIME", "1h"));
     }
     let [read, _] = sh("unibusctl sub ops.log --from earliest --until-end --raw");
     assert_eq!(read, "before");

@@ -222,9 +222,9 @@ fn a_dead_message_whose_time_is_over_names_the_way_past_it() {
         let said = node.shell(&format!("u consumer dead {command}"));
         assert!(said.code != Some(0) && said.err.contains("dead drop jobs.a w 1"), "{said:?}");
     }
+    assert_eq!(node.ok("sub failed.a --from earliest --until-end --raw"), "last", "the other one is moved");
     node.ok("consumer dead drop jobs.a w 1");
-    assert_eq!(node.ok("consumer dead move jobs.a w --to failed.a"), "w\t1 message moved to failed.a\n");
-    assert_eq!(node.ok("sub failed.a --from earliest --until-end --raw"), "last");
+    assert_eq!(node.ok("consumer dead list jobs.a w"), "");
 }
 
 /// Nodes keep the reasons of the newest 128 dead messages, and the others look the same each time.
