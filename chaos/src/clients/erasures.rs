@@ -81,7 +81,7 @@ impl Eraser {
         };
         self.keep(&keeper).await?;
         let node = self.random.below(self.pinned.len() as u64) as usize;
-        // That node may be down.
+        // A fault may have stopped the chosen node, so a read that gets no answer is no failure.
         SimRuntime::timeout(ROUND_PATIENCE, self.read(node)).await.ok();
         self.follow(wipe, &secret, patience).await
     }

@@ -1,5 +1,5 @@
-//! How far a subject was followed on each of its timelines. A restore, or a new room under the subject, gives out the same
-//! sequences again, and the id of an event does not say to which timeline it belongs.
+//! Records the sequences that the followers of a subject have reached. After a restore, or in a new room with the same
+//! subject, new messages get those sequences again. The gate uses this record to recognise an event id from before that.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -61,7 +61,8 @@ mod tests {
     #[test]
     fn a_position_is_in_doubt_until_a_later_timeline_has_had_followers_for_a_while() {
         let room = RoomId::from_bytes(&[1; 16]).expect("an id");
-        let (old, new) = (Timeline { room, history: 0 }, Timeline { room, history: 7 });
+        let old = Timeline { room, history: 0 };
+        let new = Timeline { room, history: 7 };
         let begin = Instant::now();
         let mut followed = Followed::default();
         followed.note(old, 10, begin);
