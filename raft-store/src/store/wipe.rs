@@ -174,11 +174,15 @@ async fn snapshot_from<E: Env>(group: &Group<E>, index: u64) -> Result<(), Store
 /// Waits until the segment files are gone that were dropped or replaced before `index`. A running backup keeps them.
 async fn remove_segments<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
     let snapshots = &group.0.replica.snapshots;
-    let index = index.min(group.applied_index());
+    let mut index = index.min(group.applied_index());
     let mut left: Option<BTreeSet<u64>> = None;
     loop {
         snapshot_from(group, index).await?;
         let obsolete = snapshots.obsolete_segments().await?;
+        if left.is_none() {
+            // The list may have files that were replaced after `index`. Any snapshot but the newest can keep those.
+            index = snapshots.current().and_then(|newest| newest.index()).unwrap_or(index);
+        }
         // Files that become obsolete later belong to a later wipe.
         let left = left.get_or_insert_with(|| obsolete.clone());
         left.retain(|id| obsolete.contains(id));
