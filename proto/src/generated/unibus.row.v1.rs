@@ -38,7 +38,7 @@ pub struct GroupRow {
     /// shard: the feature level whose rules hold; 0 below level 8.
     #[prost(uint32, tag = "12")]
     pub feature_level: u32,
-    /// shard: log time of the last recovery or restore from level 8 on; 0 = none.
+    /// shard: time of the last recovery or restore from level 8 on; 0 = none.
     #[prost(uint64, tag = "13")]
     pub recovered_ms: u64,
     /// shard: message ids that its rooms remember.

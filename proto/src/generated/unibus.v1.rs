@@ -9165,7 +9165,7 @@ pub struct GetAudienceResponse {
     /// The room's key generation.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// Log time at which the room's shard was last recovered or restored from a backup; 0 = never.
+    /// Time at which the room's shard was last recovered or restored from a backup; 0 = never.
     #[prost(uint64, tag = "4")]
     pub recovered_ms: u64,
     /// The keyring that the caller's device stored last in this room (32 bytes); empty if there is none.

@@ -15,6 +15,7 @@ use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse,
 use crate::e2e::keys::{live, named};
 use crate::fields::at_most;
 use crate::key::{self, Key, ordinal};
+use crate::meta::recovery;
 use crate::mutants;
 use crate::request::remember;
 use crate::rows::{self, Rows};
@@ -46,7 +47,7 @@ fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &Outgoi
     if mailbox.letters >= MAILBOX_LETTERS_MAX || bytes > MAILBOX_BYTES_MAX {
         return Err(ErrorCode::QuotaExceeded);
     }
-    let lost_up_to = step.group.restores.last().map_or(0, |restore| restore.at_ms.saturating_mul(SEQUENCES_PER_MS));
+    let lost_up_to = recovery::last_restore_ms(&step.group).saturating_mul(SEQUENCES_PER_MS);
     if mailbox.last_sequence < lost_up_to && !mutants::is(mutants::LETTER_SEQUENCES_REUSED) {
         mailbox.taken = Some(last_taken(&mailbox));
         mailbox.last_sequence = lost_up_to;

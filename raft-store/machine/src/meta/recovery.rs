@@ -46,7 +46,8 @@ pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     }
     if step.knows_keyrings() {
         // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.
-        step.group.recovered_ms = step.now();
+        // Log time that is ahead would be the same in two restores of one backup.
+        step.group.recovered_ms = if recovery.history > 0 { recovery.history } else { step.now() };
     }
     Ok(done())
 }
@@ -80,6 +81,15 @@ pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut
 /// The history that the last restore began; 0 before the first.
 pub(crate) fn current_history(group: &GroupRow) -> u64 {
     group.restores.last().map_or(0, |restore| restore.history)
+}
+
+/// A time in milliseconds that is later than that of every restore before the last one; 0 before the first.
+///
+/// The backup lacks the restores that came after it, and only the clock of the restore command orders those. If that
+/// clock was behind an earlier restore, log time is later than both.
+pub(crate) fn last_restore_ms(group: &GroupRow) -> u64 {
+    let Some((last, earlier)) = group.restores.split_last() else { return 0 };
+    if earlier.iter().all(|restore| restore.history < last.history) { last.history } else { last.at_ms }
 }
 
 /// Records `sequence` as the room's cut if it is the first one since the last restore.

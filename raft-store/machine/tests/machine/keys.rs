@@ -156,7 +156,7 @@ fn letters_after_a_restore_follow_all_lost_ones_and_count_as_not_taken() {
     log.answer(Command::Recovery(Recovery { node_id: 1, history: 7, ..Recovery::default() }));
     log.answer(send(2, &alice, vec![letter(&bob, "new"), letter(&alice, "first")]));
 
-    let first_new = log.machine.cut_ms(0).unwrap() * 1_000 + 1;
+    let first_new = 7_001;
     let sequences = |log: &Log, person: &Person| {
         log.machine.mail(&person.handle, person.device(), 0).iter().map(|mail| mail.sequence).collect::<Vec<_>>()
     };
@@ -167,6 +167,24 @@ fn letters_after_a_restore_follow_all_lost_ones_and_count_as_not_taken() {
     assert_eq!(taken(&mut log), 2);
     log.answer(take(first_new));
     assert_eq!(taken(&mut log), first_new);
+}
+
+#[test]
+fn two_restores_of_a_backup_whose_log_time_is_ahead_share_no_letter_sequence_and_no_keyring() {
+    let alice = Person::new("alice");
+    let after = |histories: &[u64]| {
+        let mut log = Log::with_devices(&[&alice]);
+        for &history in histories {
+            log.answer(Command::Recovery(Recovery { node_id: 1, history, ..Recovery::default() }));
+        }
+        log.answer(send(1, &alice, vec![letter(&alice, "new")]));
+        let sequence = log.machine.mail(&alice.handle, alice.device(), 0)[0].sequence;
+        (sequence, log.machine.group_row().recovered_ms)
+    };
+
+    assert_eq!(after(&[7]), (7_001, 7));
+    assert_eq!(after(&[8]), (8_001, 8));
+    assert!(after(&[8, 7]).0 > 8_001, "the clock of the second restore was behind");
 }
 
 #[test]
