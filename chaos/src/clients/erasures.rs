@@ -120,9 +120,15 @@ impl Eraser {
     /// Publishes a message that expires behind one that stays, so that retention cannot drop it.
     async fn let_expire(&self, secret: &str) -> Result<Wipe, Error> {
         let publisher = self.client.publisher(kept_room()).ttl(TTL).open().await?;
-        publisher.send(secret.to_owned()).await?;
+        let sequence = publisher.send(secret.to_owned()).await?.sequence;
         SimRuntime::sleep(POLL).await;
-        self.client.begin_wipe(&kept_room()).await
+        let was_in_doubt = self.run.cluster.doubts_log_time();
+        let wipe = self.client.begin_wipe(&kept_room()).await?;
+        if was_in_doubt || self.run.cluster.doubts_log_time() {
+            // No time to live is over while log time is in doubt, so the message may not be deleted yet.
+            return self.client.erase_message(&kept_room(), sequence).await;
+        }
+        Ok(wipe)
     }
 
     /// Reads the kept room through one node, and records what it has.

@@ -44,6 +44,8 @@ pub(crate) const READY: Duration = Duration::from_secs(30);
 /// Round trips that a healed cluster may need beyond [`READY`]. A node fetches damaged files one after another, in
 /// about three round trips each, and a run has a few dozen files.
 const REPAIR_ROUND_TRIPS: u32 = 100;
+/// Upper bound on the log that the heaviest load writes. A node behind a slower route may catch up only after the load.
+const LOAD_BYTES_PER_SECOND: u64 = 500_000;
 /// Interval at which replicas are asked for reports.
 pub(crate) const SAMPLE: Duration = Duration::from_millis(50);
 
@@ -454,8 +456,15 @@ impl Run {
             }
             self.cluster.start(id);
         }
-        let round_trip_ms = self.cluster.hub().geography().routes().iter().map(|route| route.round_trip_ms).max();
+        let routes = self.cluster.hub().geography().routes();
+        let round_trip_ms = routes.iter().map(|route| route.round_trip_ms).max();
         let repair = Duration::from_millis(round_trip_ms.unwrap_or(0)) * REPAIR_ROUND_TRIPS;
-        self.cluster.wait_ready(READY + repair).await.map_err(liveness)
+        let ready = self.cluster.wait_ready(READY + repair).await;
+        if ready.is_err() && routes.iter().any(|route| route.bytes_per_second < LOAD_BYTES_PER_SECOND) {
+            // The leader may commit more with the other nodes than this route carries.
+            self.load.stop.store(true, Ordering::Relaxed);
+            return self.cluster.wait_ready(2 * READY + repair).await.map_err(liveness);
+        }
+        ready.map_err(liveness)
     }
 }

@@ -82,6 +82,12 @@ impl Cluster {
         statuses.all(|status| status.applied_index == status.last_index)
     }
 
+    /// True if some replica has recorded that its log time is ahead of most clocks.
+    pub fn doubts_log_time(&self) -> bool {
+        let mut nodes = self.ids().into_iter().filter_map(|id| self.node(id));
+        nodes.any(|node| node.store().groups().any(|group| group.view(|machine| machine.group_row().time_in_doubt)))
+    }
+
     /// Waits until every node runs and is ready. After `patience` the error says what is missing.
     pub async fn wait_ready(&self, patience: Duration) -> Result<(), String> {
         let mut waited = Duration::ZERO;
