@@ -99,6 +99,10 @@ impl<E: Env> Opening<'_, E> {
                     based = based.or(segments.map(|segments| (data.manifest.clone(), segments)));
                     kept.insert(0, data.clone());
                 }
+                // A power cut can bring back a manifest whose files stay removed. The sweep below removes it again.
+                Err(StoreError::Damaged(found)) if !kept.is_empty() && !self.exists(&found.path).await? => {
+                    tracing::info!(group = %self.owner.group, path = %data.path.display(), "an older snapshot is incomplete, and is not needed");
+                }
                 Err(StoreError::Damaged(found)) => {
                     self.discard(data, &found).await?;
                     damage = Some(found);
@@ -216,12 +220,14 @@ impl<E: Env> Opening<'_, E> {
     }
 
     async fn discard(&self, data: &SnapshotData, damage: &Damage) -> Result<(), StoreError> {
-        if data.rows.iter().any(|(_, path)| *path == damage.path)
-            && self.env.disk().exists(&damage.path).await.map_err(io_at("look for", &damage.path))?
-        {
+        if data.rows.iter().any(|(_, path)| *path == damage.path) && self.exists(&damage.path).await? {
             self.set_aside(&damage.path, damage).await?;
         }
         self.set_aside(&data.path, damage).await
+    }
+
+    async fn exists(&self, path: &Path) -> Result<bool, StoreError> {
+        self.env.disk().exists(path).await.map_err(io_at("look for", path))
     }
 
     /// Renames a damaged file, so that it is kept for analysis but not used.

@@ -102,6 +102,23 @@ async fn the_last_two_are_kept_and_the_newest_is_loaded() {
 }
 
 #[tokio::test]
+async fn a_removed_manifest_that_comes_back_without_its_files_is_no_damage() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let base = open(dir.path(), None).await.expect("blank");
+    let oldest = SnapshotFiles::clone(&*snapshot(&base, 0).await);
+    snapshot(&base, 1).await;
+    snapshot(&base, 2).await;
+    drop(base);
+    fs::write(&oldest.path, &oldest.encoded).expect("writes");
+
+    let base = open(dir.path(), None).await.expect("opens");
+
+    assert_eq!(index_of(&base), Some(2));
+    assert_eq!(files_with(dir.path(), "snapshot").len(), 2);
+    assert_eq!(files_with(dir.path(), "damaged"), [] as [PathBuf; 0]);
+}
+
+#[tokio::test]
 async fn a_tree_that_is_newer_is_the_base_and_segments_are_cut_to_them() {
     let dir = tempfile::tempdir().expect("tempdir");
     let base = open(dir.path(), None).await.expect("blank");
