@@ -193,6 +193,8 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// Maximum number of erased messages per shard whose bytes are not wiped yet. A further erase is refused until the wipe
 /// is done.
 pub const ERASING_MAX: u32 = 1_000;
+/// Time for which a work queue keeps the jobs of a consumer that was removed, or whose user has lost access.
+pub const JOBS_KEPT_FOR_SUCCESSOR: Duration = Duration::from_secs(60 * 60);
 /// Longest time between a deletion and the beginning of the wipe that removes its bytes from the nodes' files.
 pub const WIPE_DELAY_MAX: Duration = Duration::from_secs(30 * 60);
 /// Default number of shards in a new cluster.

@@ -282,6 +282,22 @@ pub struct RoomRow {
     /// The first entries that were stored after restores, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub cuts: ::prost::alloc::vec::Vec<RoomCut>,
+    /// The consumers of a work queue that were removed a short time ago, oldest first.
+    #[prost(message, repeated, tag = "24")]
+    pub vacancies: ::prost::alloc::vec::Vec<Vacancy>,
+}
+/// A removed consumer, whose jobs a work queue keeps for a successor.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Vacancy {
+    /// The consumer's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The first entry that it had not finished.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// Log time of the removal.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
 }
 /// The first entry that a room stored after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -703,6 +719,9 @@ pub struct ConsumerRow {
     /// Other users who may work with it.
     #[prost(string, repeated, tag = "13")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Log time at which a work queue found that the consumer's user may not read it any more; 0 = the user may.
+    #[prost(uint64, tag = "14")]
+    pub orphaned_ms: u64,
 }
 /// A summary of rows that a consumer has set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

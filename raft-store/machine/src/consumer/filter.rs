@@ -14,7 +14,7 @@ use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject};
 
 use super::cursor::Cursor;
 use super::settings::{checked, checked_sharing, other_key, with_unset};
-use super::{ConsumerId, changing, delete, save};
+use super::{ConsumerId, changing, delete, save, work_queue};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
@@ -215,6 +215,7 @@ fn sweep_room<R: Rows>(
     // A room that another filter still selects needs the consumer, with its position.
     let is_needed = same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && selects(&other.filter, room));
     if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
+        work_queue::vacate(step, room, &id.name, &row);
         delete(step, id, row);
         retention::remind_of_work(step, (id.room, room));
         leave_out(step, id, room);

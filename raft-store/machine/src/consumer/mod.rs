@@ -22,6 +22,7 @@ mod in_order;
 mod settings;
 mod unacked;
 mod views;
+mod work_queue;
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
@@ -36,6 +37,7 @@ pub(crate) use self::check::check;
 use self::cursor::Cursor;
 pub(crate) use self::due::wake;
 use self::settings::{checked, checked_sharing, other_key, with_unset};
+pub(crate) use self::work_queue::finished_by_all;
 use crate::fields::{at_most, invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
@@ -227,16 +229,19 @@ fn create<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> R
 pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -> Result<CommandReply, Reject> {
     let id = ConsumerId::of(remove.consumer.as_ref())?;
     let Some(room) = rows::get::<RoomRow>(step.rows, &Key::Room(id.room)) else { return Ok(done()) };
-    match rows::get(step.rows, &id.key()) {
-        // Its rows are being deleted.
-        Some(_) if step.knows_work_queues() && closing::is_closed(&room) => {}
-        Some(row) => {
-            delete(step, &id, row);
-            filter::leave_out(step, &id, &room);
+    changing(step, (id.room, &room), |step, room| {
+        match rows::get(step.rows, &id.key()) {
+            // Its rows are being deleted.
+            Some(_) if step.knows_work_queues() && closing::is_closed(room) => {}
+            Some(row) => {
+                work_queue::vacate(step, room, &id.name, &row);
+                delete(step, &id, row);
+                filter::leave_out(step, &id, room);
+            }
+            None => {}
         }
-        None => {}
-    }
-    changing(step, (id.room, &room), |step, room| retention::remind_of_work(step, (id.room, room)));
+        retention::remind_of_work(step, (id.room, room));
+    });
     Ok(done())
 }
 
@@ -331,18 +336,4 @@ pub(crate) fn tidy<R: Rows>(rows: &mut R, room: RoomId, work: &mut Work) -> bool
 fn finished_below(row: &ConsumerRow) -> u64 {
     let in_row = row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence);
     [row.dead, row.revived].into_iter().flatten().map(|shelf| shelf.first_sequence).fold(in_row, u64::min)
-}
-
-/// The first entry that some consumer of a room still needs; `None` if the room has no consumers. Those of users who may
-/// not read the room any more do not count.
-pub(crate) fn finished_by_all<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> Option<u64> {
-    let (from, to) = key::range_of_room(ordinal::CONSUMER, id);
-    let finished = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
-        Key::Consumer(_, user, _) if access::in_room(rows, id, room, user).subscribe => {
-            Some(finished_below(&rows::decode(&key, row)))
-        }
-        _ => None,
-    };
-    let finished = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(finished);
-    if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() }
 }

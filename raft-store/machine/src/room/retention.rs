@@ -317,7 +317,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
             continue;
         }
         if room.until_acked {
-            let finished = consumer::finished_by_all(step.rows, id, &room).unwrap_or_default();
+            let finished = consumer::finished_by_all(step, (id, &mut room)).unwrap_or_default();
             room.purged_below = room.purged_below.max(finished);
         }
         enforce(step, (id, &mut room), &mut work);

@@ -23,3 +23,4 @@ mod restores;
 mod rules;
 mod script;
 mod stories;
+mod work_queues;
