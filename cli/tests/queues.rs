@@ -32,3 +32,25 @@ fn a_consumer_that_replaces_another_gets_the_waiting_jobs() {
         assert_eq!(dev.ok(&format!("unibusctl consume {rooms} new --until-empty --lines")), "1\n2\n3\n");
     }
 }
+
+#[test]
+fn a_consumer_that_is_created_again_gets_the_jobs_that_another_has_finished() {
+    let dev = Dev::start();
+    dev.ok(
+        "unibusctl room create jobs --retain work; unibusctl consumer put jobs w; unibusctl consumer put jobs audit",
+    );
+    dev.ok("seq 3 | unibusctl pub jobs --lines; unibusctl consume jobs audit --until-empty");
+
+    // Retention looks at the room once a second.
+    dev.ok("unibusctl consumer remove jobs w; sleep 3; unibusctl consumer put jobs w --key host");
+
+    assert_eq!(dev.ok("unibusctl consume jobs w --until-empty --lines"), "1\n2\n3\n");
+}
+
+#[test]
+fn removing_a_filter_names_the_narrower_ones_that_go_with_it() {
+    let dev = Dev::start();
+    dev.ok("unibusctl consumer put 'd.>' w; unibusctl consumer put 'd.*' w");
+    let said = dev.ok("unibusctl consumer remove 'd.>' w 2>&1");
+    assert!(said.contains("consumer w of d.* was removed too"), "{said}");
+}

@@ -159,7 +159,10 @@ pub enum ConsumerCommand {
         after_help = "Next: unibusctl consumer dead show SUBJECT NAME SEQ"
     )]
     Dead(DeadCommand),
-    /// Removes a consumer and its saved read position; the room's messages are not deleted
+    /// Removes a consumer and its saved read position
+    ///
+    /// A work queue keeps the consumer's unfinished jobs for an hour, so that you can create it again. After that it deletes
+    /// those that its other consumers have finished. Other rooms delete nothing.
     ///
     /// If you have no such consumer, the command says so and still exits with code 0, so it is safe to repeat.
     #[command(

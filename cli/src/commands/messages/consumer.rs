@@ -23,7 +23,7 @@ use crate::exit::{Failure, Result};
 use crate::output::{Output, count, thousands};
 use crate::parse::StartAt;
 use crate::place::{self, Place};
-use crate::session::{During, Session};
+use crate::session::{During, Session, confirm};
 use crate::time::{human, now_ms, rfc3339};
 
 /// Rooms of a filter that are asked for their consumers at a time.
@@ -46,14 +46,25 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
         ConsumerCommand::Pause { rooms, name } => pause(&client, rooms, name, true, out).await,
         ConsumerCommand::Resume { rooms, name } => pause(&client, rooms, name, false, out).await,
         ConsumerCommand::Dead(command) => dead::run(&client, command, out).await,
-        ConsumerCommand::Remove { rooms, name } => remove(&client, rooms, name, out).await,
+        ConsumerCommand::Remove { rooms, name } => remove(&client, rooms, name, global, out).await,
     }
 }
 
 /// Removes a consumer. One that does not exist is no failure, so that scripts can repeat the command.
-async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
+async fn remove(
+    client: &Client,
+    rooms: &SubjectFilter,
+    name: &ConsumerName,
+    global: &Global,
+    out: Output,
+) -> Result<()> {
     let subjects = subjects(client, rooms).await?;
     let existed = has_filter(client, rooms, name).await? || !in_rooms(client, subjects.clone(), name).await?.is_empty();
+    let narrower = narrower_filters(client, rooms, name).await?;
+    if !narrower.is_empty() {
+        let consequence = format!("this also removes consumer {name} of {}, with its positions", narrower.join(", "));
+        confirm(global, out, &consequence, name.as_str())?;
+    }
     let is_done = for_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
     let is_done = is_done.during(format!("remove consumer {name} of {rooms}"))?;
     if !is_done {
@@ -65,6 +76,9 @@ async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out
     let kept = if is_done { in_rooms(client, subjects, name).await?.len() as u64 } else { 0 };
     let value = || json!({ "name": name.as_str(), "existed": existed, "kept_in_rooms": kept });
     out.either("consumer_removed", value, || format!("{name}\t{}", if existed { "removed" } else { "not found" }))?;
+    for filter in narrower {
+        out.talk(format!("warning: consumer {name} of {filter} was removed too, because {rooms} covers that filter"));
+    }
     if kept > 0 {
         out.talk(format!(
             "warning: consumer {name} stays in {}, which another of your filters still selects; to remove it there, name \
@@ -121,6 +135,17 @@ async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName)
     let is_meant =
         |found: &FilterConsumer| found.name == name.as_str() && found.filter.parse().is_ok_and(|it| rooms.covers(&it));
     Ok(rooms.as_subject().is_none() && over_filters(client, rooms).await?.iter().any(is_meant))
+}
+
+/// The other filters of a consumer that `rooms` covers, if the consumer has the filter `rooms` itself.
+async fn narrower_filters(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<String>> {
+    if rooms.as_subject().is_some() {
+        return Ok(Vec::new());
+    }
+    let named = over_filters(client, rooms).await?.into_iter().filter(|found| found.name == name.as_str());
+    let covered = named.map(|found| found.filter).filter(|filter| filter.parse().is_ok_and(|it| rooms.covers(&it)));
+    let (same, narrower): (Vec<_>, Vec<_>) = covered.partition(|filter| filter == rooms.as_str());
+    Ok(if same.is_empty() { Vec::new() } else { narrower })
 }
 
 /// The room that a filter names, or those that it selects.

@@ -6,7 +6,7 @@ use unibus_client::{AddedMember, Client};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{RoomMember, RoomRole};
+use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
 
 use super::room::{hex, role_name};
 use crate::args::{Global, MemberCommand};
@@ -69,11 +69,27 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
         MemberCommand::Remove { subject, user } => {
             let consequence = format!("{user} will no longer be able to read or publish in {subject}");
             confirm(global, out, &consequence, user.as_str())?;
+            let unfinished = unfinished_consumers(&client, subject, user).await.unwrap_or_default();
             let done =
                 client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
+            for name in unfinished {
+                out.talk(format!(
+                    "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps for only one more \
+                     hour\nto take them over: unibusctl consumer put {subject} {name}"
+                ));
+            }
             told(out, subject, user, "none", done.sequence)
         }
     }
+}
+
+/// The names of a user's consumers that have jobs left in a work queue; `None` in other rooms, or if that is unknown.
+async fn unfinished_consumers(client: &Client, subject: &Subject, user: &Handle) -> Option<Vec<String>> {
+    client.room(subject).await.ok().filter(|room| room.until_acked)?;
+    let consumers = client.list_consumers(Some(subject.into()), true).await.ok()?.consumers;
+    let has_jobs = |consumer: &Consumer| consumer.undelivered > 0 || consumer.unacked > 0 || consumer.dead > 0;
+    let of_user = consumers.into_iter().filter(|consumer| consumer.user == user.as_str());
+    Some(of_user.filter(has_jobs).map(|consumer| consumer.name).collect())
 }
 
 /// Adds a member, who also gets the keys of earlier messages if the room shares its history.

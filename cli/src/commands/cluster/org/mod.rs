@@ -17,7 +17,7 @@ use unibus_proto::input::text;
 use zeroize::Zeroizing;
 
 use crate::again::Again;
-use crate::args::{ApplyArgs, Global};
+use crate::args::{ApplyArgs, Global, Removal};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{Output, count};
 use crate::session::Session;
@@ -122,6 +122,7 @@ fn tell(args: &ApplyArgs, done: &[String], plan: &Plan, out: Output) -> Result<(
     }
     out.hint(match (done.is_empty(), args.dry_run) {
         (true, _) if !cannot.is_empty() => "nothing was changed".into(),
+        (true, _) if kept.iter().any(|(kind, _)| *kind == Removal::Messages) => "nothing was changed".into(),
         (true, _) => "nothing to change".into(),
         (false, true) => format!("nothing was changed\nnext: {}", Again::of_process().without_flag("--dry-run").line()),
         (false, false) => format!("{} made", count(done.len() as u64, "change")),

@@ -271,7 +271,7 @@ impl Differ<'_> {
         match drops {
             true => self.remove(
                 Removal::Messages,
-                format!("messages of room {subject} that the new retention would delete"),
+                format!("the earlier settings of room {subject}, because the new retention would delete messages"),
                 change,
             ),
             false => self.plan.changes.push(change),
