@@ -282,6 +282,9 @@ pub struct RoomRow {
     /// The first entries that were stored after restores, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub cuts: ::prost::alloc::vec::Vec<RoomCut>,
+    /// Users with a publish grant may write as guests, if the room uses keyrings.
+    #[prost(bool, tag = "23")]
+    pub guests: bool,
 }
 /// The first entry that a room stored after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -172,6 +172,10 @@ pub struct RosterEvent {
     /// Not set = as before, at first false. Needs feature level 8; older nodes ignore this field.
     #[prost(bool, optional, tag = "15")]
     pub keyrings: ::core::option::Option<bool>,
+    /// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot read
+    /// it. Not set = as before, at first false. Needs feature level 10; older nodes ignore this field.
+    #[prost(bool, optional, tag = "16")]
+    pub guests: ::core::option::Option<bool>,
 }
 /// Payload of a Signed of type "one-time-key": signed by the device. Olm's pre-key: with it, another device can begin
 /// a session with this one while it is away.
@@ -1043,6 +1047,9 @@ pub struct Room {
     /// newest entries; 0 if that has never happened. See RestoreService.
     #[prost(fixed64, tag = "19")]
     pub history: u64,
+    /// The room uses keyrings, and users with a publish grant may write to it as guests. Guests cannot read its messages.
+    #[prost(bool, tag = "20")]
+    pub guests: bool,
 }
 /// The proof that the actor's device belongs to the actor, checked by nodes and by every reader.
 #[derive(Clone, PartialEq, ::prost::Message)]

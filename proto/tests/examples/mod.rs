@@ -90,6 +90,7 @@ pub fn roster_event() -> RosterEvent {
         created_ms: AT,
         until_acked: None,
         keyrings: None,
+        guests: None,
     }
 }
 

@@ -121,14 +121,14 @@ impl<E: Env> Service<E> {
         let subject: Subject = request.subject.parse()?;
         self.shards().barrier(GroupId::META).await?;
         self.known_user(&user)?;
-        let place = self.place(&user, subject).await?;
+        let place = self.place(&user, subject, right).await?;
         let standing = self.shards().meta().view(|machine| machine.standing(&user));
         let rule = decide(right, &place, &standing);
         Ok(CheckAccessResponse { allowed: rule.allows(), rule: rule.to_string() })
     }
 
     /// The state of a room that decides on a user's access. An absent room is as open as a new one.
-    async fn place(&self, user: &Handle, subject: Subject) -> Outcome<AccessTarget> {
+    async fn place(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<AccessTarget> {
         let Some((room, shard)) = self.locate(&Wanted::Subject(subject.clone())) else {
             return Ok(AccessTarget { subject, encrypted: false, member: None });
         };
@@ -136,6 +136,6 @@ impl<E: Env> Service<E> {
         let found = self.shards().group(shard)?.view(|machine| machine.room_access(room, user));
         let (row, may) = found.unwrap_or_default();
         let member = may.member.map(|member| member.role());
-        Ok(AccessTarget { subject, encrypted: row.policy.is_some_and(|policy| policy.encrypt), member })
+        Ok(AccessTarget::of_room(subject, &row, member, right))
     }
 }

@@ -4,7 +4,7 @@
 use std::pin::pin;
 
 use futures::future::maybe_done;
-use unibus_machine::{RoomAccess, uses_keyrings};
+use unibus_machine::{RoomAccess, takes_guests, uses_keyrings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::principal::Principal;
@@ -29,6 +29,11 @@ impl Access {
     /// The sequence from which the caller is a member; 0 for others.
     pub(in crate::service) fn since(&self) -> u64 {
         self.may.member.as_ref().map_or(0, |member| member.since_sequence)
+    }
+
+    /// True if the caller may see the room's roster and its members' devices. Guests need both in order to encrypt.
+    pub(in crate::service) fn shows_audience(&self) -> bool {
+        self.may.subscribe || (self.may.publish && takes_guests(&self.row))
     }
 }
 
@@ -84,6 +89,12 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn readable_now(&self, caller: &Caller, wanted: &Wanted) -> Outcome<Access> {
         let access = self.visible_now(caller, wanted).await?;
         if access.may.subscribe { Ok(access) } else { Err(wanted.not_found()) }
+    }
+
+    /// A room that [shows its audience](Access::shows_audience) to the caller, linearizable.
+    pub(in crate::service) async fn with_audience_now(&self, caller: &Caller, wanted: &Wanted) -> Outcome<Access> {
+        let access = self.visible_now(caller, wanted).await?;
+        if access.shows_audience() { Ok(access) } else { Err(wanted.not_found()) }
     }
 
     /// A room where the caller has any right, linearizable. Callers that may only publish have to find it too.
@@ -227,6 +238,7 @@ impl<E: Env> Service<E> {
             leader: leader.map_or(0, |leader| leader.0),
             until_acked: row.until_acked,
             keyrings: uses_keyrings(&access.row),
+            guests: takes_guests(&access.row),
             feature_level: self.shards().feature_level(),
             ids_reach_ms,
             history,

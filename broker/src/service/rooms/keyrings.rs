@@ -66,9 +66,9 @@ impl<E: Env> Service<E> {
         };
 
         // Usually the room has not changed, and all barriers run side by side.
-        let expected = self.readable_here(user, wanted);
+        let expected = self.visible_here(user, wanted).filter(Access::shows_audience);
         let expected_users = expected.as_ref().map(members_of).transpose()?.unwrap_or_default();
-        let (access, confirmed) = tokio::join!(self.readable_now(caller, wanted), confirm(&expected_users));
+        let (access, confirmed) = tokio::join!(self.with_audience_now(caller, wanted), confirm(&expected_users));
         let access = access?;
         let state = |access: &Access| (access.room, access.row.epoch, access.row.roster_height);
         if expected.as_ref().map(state) == Some(state(&access)) {

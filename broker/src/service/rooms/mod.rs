@@ -16,7 +16,7 @@ mod restores;
 pub(super) mod subscribe;
 
 use prost::Message;
-use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
+use unibus_machine::{GUESTS_LEVEL, RosterCheck, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
@@ -54,9 +54,11 @@ impl<E: Env> Service<E> {
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_actor(caller, &creation.creator, creation.device.id, actor).await?;
         self.needs_known(&creation.policy, creation.until_acked).await?;
-        if event.decode_unverified::<RosterEvent>()?.keyrings() {
+        let document: RosterEvent = event.decode_unverified()?;
+        if document.keyrings() {
             self.enable_keyrings().await?;
         }
+        self.enable_guests(&document).await?;
         let created = self.make_room(creation.room, event, actor).await?;
         let access = self.readable(caller, &Wanted::Id(creation.room)).await?;
         Ok(CreateRoomResponse { room: Some(self.describe(&access)), created })
@@ -142,7 +144,7 @@ impl<E: Env> Service<E> {
     pub async fn read_roster(&self, caller: &Caller, request: ReadRosterRequest) -> Outcome<ReadRosterResponse> {
         let size = check::page_size("page_size", request.page_size)?;
         let wanted = Wanted::of(request.room.as_ref())?;
-        let access = match self.readable_now(caller, &wanted).await {
+        let access = match self.with_audience_now(caller, &wanted).await {
             Ok(access) => access,
             Err(failure) => self.removed(caller.user()?.0, &wanted).ok_or(failure)?,
         };
@@ -199,6 +201,7 @@ impl<E: Env> Service<E> {
         if document.keyrings() {
             self.enable_keyrings().await?;
         }
+        self.enable_guests(&document).await?;
         let append = RosterAppend {
             event: Some(event.clone()),
             actor: Some(actor.clone()),
@@ -255,6 +258,11 @@ impl<E: Env> Service<E> {
     /// True if every node can keep messages until they are acknowledged.
     pub(in crate::service) fn follows_until_acked(&self) -> bool {
         self.shards().feature_level() >= UNTIL_ACKED_LEVEL
+    }
+
+    /// Refuses an event that lets guests in, unless every node knows guests.
+    async fn enable_guests(&self, event: &RosterEvent) -> Outcome<()> {
+        if event.guests() { self.enable_level("encrypted rooms with guests", GUESTS_LEVEL).await } else { Ok(()) }
     }
 
     /// Refuses a policy that some node does not know.

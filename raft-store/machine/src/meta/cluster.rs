@@ -22,8 +22,10 @@ use crate::step::{CommandReply, Step, done};
 /// moved, rooms that are removed or purged. 6: consumers that keep an order by key,
 /// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id. 8: keyrings,
 /// and a size limit that does not count a message's seal. 9: message ids, consumers over filters, shared
-/// consumers, and dead letters in rows of their own.
-pub const FEATURE_LEVEL: u32 = 9;
+/// consumers, and dead letters in rows of their own. 10: guests in encrypted rooms.
+pub const FEATURE_LEVEL: u32 = 10;
+/// The feature level of guests, who write to an encrypted room with a publish grant.
+pub const GUESTS_LEVEL: u32 = 10;
 /// The feature level of keyrings. It is the first level that shards record too, because it changes the effect of
 /// commands that older nodes know.
 pub const KEYRINGS_LEVEL: u32 = 8;

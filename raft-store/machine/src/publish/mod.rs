@@ -32,7 +32,7 @@ use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBo
 use crate::apply::Machine;
 use crate::backlog::Arrivals;
 use crate::consumer;
-use crate::e2e::keyring::KeyUses;
+use crate::e2e::keyring::{KeyUses, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::cluster::KEYRINGS_LEVEL;
@@ -270,10 +270,17 @@ impl<'a> Publishing<'a> {
 
     /// Checks whether the message may be stored, and returns its seal in an encrypted room.
     fn check<R: Rows>(&mut self, step: &Step<'_, R>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
-        match &self.denied {
-            Some(reject) => Err(reject.clone()),
-            None => admit(step.rows, &step.group, (self.ids.room, &self.room.row), self.ids.device, self.keys, message),
+        if let Some(reject) = &self.denied {
+            return Err(reject.clone());
         }
+        let room = &self.room.row;
+        let sealed = admit(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
+
+        // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
+        let needs_letters = takes_guests(room) && sealed.as_ref().is_some_and(|sealed| sealed.keyring_id.is_empty());
+        let is_member = || rows::exists(step.rows, &Key::Member(self.ids.room, self.ids.user.as_str()));
+        require(!needs_letters || is_member(), || guest_without_keyring(room))?;
+        Ok(sealed)
     }
 
     fn first_answer(&self, number: u64, known: Known, message: &OutgoingMessage, body_max: usize) -> Outcome {
@@ -453,6 +460,15 @@ pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<S
 fn not_encrypted() -> Reject {
     let what = "the room is encrypted, and the message is not sealed by a device; use a client that seals";
     reject(ErrorCode::NotEncrypted, what)
+}
+
+fn guest_without_keyring(room: &RoomRow) -> Reject {
+    let message = format!(
+        "publish to {}: a guest's message must be encrypted under a keyring, and this one names none; use a client of \
+         version 0.2 or later, or ask an admin of the room to add you as a member",
+        room.subject
+    );
+    reject(ErrorCode::Forbidden, message)
 }
 
 fn epoch_stale() -> Reject {

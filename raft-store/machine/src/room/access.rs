@@ -12,6 +12,7 @@ use unibus_proto::row::{AccessRow, MemberRow, RoomRow};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Grant, Right, RoomRole, UserRole, UserStatus};
 
+use crate::e2e::keyring::takes_guests;
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
@@ -31,10 +32,19 @@ pub struct Standing {
 pub struct AccessTarget {
     /// Its subject.
     pub subject: Subject,
-    /// True if only members can read it.
+    /// True if the room's encryption reserves the action for members, so that no grant allows it.
     pub encrypted: bool,
     /// The user's role in the room; `None` if they are not a member.
     pub member: Option<RoomRole>,
+}
+
+impl AccessTarget {
+    /// An existing room as the target of one right. Encryption does not keep the holders of a publish grant out of a
+    /// room that takes guests.
+    pub fn of_room(subject: Subject, room: &RoomRow, member: Option<RoomRole>, right: Right) -> Self {
+        let is_open = right == Right::Publish && takes_guests(room);
+        Self { subject, encrypted: room.policy.is_some_and(|policy| policy.encrypt) && !is_open, member }
+    }
 }
 
 /// The reason why an action is allowed or refused.
@@ -180,12 +190,11 @@ pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str)
     if member.as_ref().is_none_or(|member| member.role() < RoomRole::Member) {
         standing.add_role(rows, false);
     }
-    let target = AccessTarget {
-        subject: room.subject.parse().expect("a room's subject was checked when it was made"),
-        encrypted: room.policy.is_some_and(|policy| policy.encrypt),
-        member: member.as_ref().map(MemberRow::role),
-    };
-    let may = |right| decide(right, &target, &standing).allows();
-    let (publish, subscribe, manage) = (may(Right::Publish), may(Right::Subscribe), may(Right::Manage));
+    let subject = room.subject.parse().expect("a room's subject was checked when it was made");
+    let target = AccessTarget::of_room(subject, room, member.as_ref().map(MemberRow::role), Right::Subscribe);
+    let subscribe = decide(Right::Subscribe, &target, &standing).allows();
+    let manage = decide(Right::Manage, &target, &standing).allows();
+    let target = AccessTarget::of_room(target.subject, room, target.member, Right::Publish);
+    let publish = decide(Right::Publish, &target, &standing).allows();
     RoomAccess { publish, subscribe, manage, member }
 }

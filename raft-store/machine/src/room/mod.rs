@@ -18,6 +18,7 @@ use crate::consumer::filter;
 use crate::event::Event;
 use crate::fields::{reject, require};
 use crate::key::Key;
+use crate::meta::cluster::GUESTS_LEVEL;
 use crate::room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 use crate::room::timeline::Appender;
 use crate::rows::{self, Rows};
@@ -43,6 +44,7 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
     // An older node that proposed the event does not know the wish, and neither do its replicas.
     row.until_acked = creation.until_acked && create.until_acked;
     row.keyrings = keyrings_of(step, &event).unwrap_or_default();
+    row.guests = guests_of(step, &event).unwrap_or_default();
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
     let sequence = append_event(step, room, &mut row, 0, event, actor);
@@ -55,6 +57,11 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
 /// The choice of an event between keyrings and letters, if it makes one and this shard follows it.
 fn keyrings_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
     event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.knows_keyrings())
+}
+
+/// The choice of an event about guests, if it makes one and this shard follows it.
+fn guests_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
+    event.decode_unverified::<RosterEvent>().ok()?.guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL)
 }
 
 fn first_event_hash<R: Rows>(rows: &R, room: RoomId) -> Option<[u8; 32]> {
@@ -100,6 +107,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
     row.roster_height = height;
     row.roster_hash = hash.to_vec().into();
     let keyrings = keyrings_of(step, &event);
+    let guests = guests_of(step, &event);
     let sequence = append_event(step, room, &mut row, height, event, actor);
     match effect {
         RosterEffect::Add { user, role, fingerprint } => {
@@ -123,6 +131,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
             row.policy = Some(policy);
             row.until_acked = until_acked.unwrap_or(row.until_acked);
             row.keyrings = keyrings.unwrap_or(row.keyrings);
+            row.guests = guests.unwrap_or(row.guests);
             row.epoch += 1;
         }
         RosterEffect::Close => closing::close(step, room, &mut row),

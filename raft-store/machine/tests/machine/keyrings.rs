@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_machine::KEYRINGS_LEVEL;
+use unibus_machine::{GUESTS_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
@@ -161,6 +161,96 @@ fn nobody_writes_under_the_keyring_of_another_device() {
     let (_, hers) = scene.keyring(&scene.alice, "all");
     let forged = PutKeyringRequest { actor: Some(scene.bob.proof()), ..hers };
     assert_eq!(scene.log.refused(Command::KeyringPut(forged)).code, "INVALID");
+}
+
+/// Steps of Gus, who is no member of the room.
+impl Scene {
+    fn grant_to_all(&mut self, version: u64, rights: &[Right]) {
+        let grant = Grant { filter: ROOM.into(), rights: rights.iter().map(|right| *right as i32).collect() };
+        self.log.answer(Command::AccessChanged(AccessChanged {
+            principal: "@member".into(),
+            version,
+            status: UserStatus::Active.into(),
+            role: UserRole::Member.into(),
+            grants: if rights.is_empty() { Vec::new() } else { vec![grant] },
+            ..AccessChanged::default()
+        }));
+    }
+
+    fn choose(&mut self, guests: Option<bool>, keyrings: Option<bool>) {
+        self.log.roster(&self.alice, ROOM, |event| {
+            event.set_op(RosterOp::Policy);
+            event.policy = Some(RoomPolicy { encrypt: true, ..PLAIN });
+            event.guests = guests;
+            event.keyrings = keyrings;
+        });
+    }
+
+    fn gus_may(&self) -> (bool, bool) {
+        let (_, may) = self.log.machine.room_access(room_id(ROOM), &Person::new("gus").handle).unwrap();
+        (may.publish, may.subscribe)
+    }
+
+    fn gus_says(&mut self, producer: &str, sealed: SealedBody) -> String {
+        let epoch = self.log.machine.room(room_id(ROOM)).unwrap().epoch;
+        let message =
+            OutgoingMessage { body: SealedBody { epoch, ..sealed }.encode_to_vec().into(), ..Default::default() };
+        let group = PublishGroup { messages: vec![message], ..Person::new("gus").group(ROOM, producer, 1, &[]) };
+        short(&self.log.publish(group))[0].split(' ').nth(1).unwrap().into()
+    }
+}
+
+#[test]
+fn a_guest_needs_the_feature_level_a_grant_keyrings_and_the_consent_of_the_room() {
+    let mut scene = Scene::new();
+    scene.grant_to_all(1, &[Right::Publish, Right::Subscribe]);
+    scene.choose(Some(true), None);
+    assert_eq!(scene.gus_may(), (false, false), "an older node ignores the field");
+
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: GUESTS_LEVEL }));
+    assert_eq!(scene.gus_may(), (false, false));
+    scene.choose(Some(true), None);
+    assert_eq!(scene.gus_may(), (true, false), "no grant lets a guest read");
+    scene.choose(None, None);
+    assert_eq!(scene.gus_may(), (true, false), "an event without the field changes nothing");
+
+    scene.choose(None, Some(false));
+    assert_eq!(scene.gus_may(), (false, false), "letters are for members");
+    scene.choose(Some(false), Some(true));
+    assert_eq!(scene.gus_may(), (false, false));
+    scene.choose(Some(true), None);
+    scene.grant_to_all(2, &[]);
+    assert_eq!(scene.gus_may(), (false, false));
+}
+
+#[test]
+fn a_guest_writes_under_a_keyring_of_their_own_and_gets_no_keys() {
+    let gus = Person::new("gus");
+    let mut scene = Scene::new();
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: GUESTS_LEVEL }));
+    scene.grant_to_all(1, &[Right::Publish]);
+    let (_, early) = scene.keyring(&gus, "all");
+    assert_eq!(scene.log.refused(Command::KeyringPut(early)).code, "ROOM_NOT_FOUND");
+
+    scene.choose(Some(true), None);
+    let (id, put) = scene.keyring(&gus, "all");
+    assert_eq!(scene.log.answer(Command::KeyringPut(put)), Reply::Done(Done {}));
+    assert_eq!(scene.wraps(id, scene.bob.device()).unwrap(), ["good"]);
+    assert_eq!(scene.gus_says("first", sealed(id, 1, "ticket")), "stored");
+    let by_letters = SealedBody { keyring_id: Bytes::new(), ..sealed(id, 2, "") };
+    assert_eq!(scene.gus_says("second", by_letters), "FORBIDDEN", "no member could read it");
+
+    let alices = scene.put();
+    let for_gus =
+        |giver| WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver, wraps: vec![wrap(alices, &gus, "mine")] };
+    assert_eq!(scene.log.refused(Command::WrapsAdd(for_gus(name(&gus)))).code, "ROOM_NOT_FOUND");
+    scene.log.answer(Command::WrapsAdd(for_gus(name(&scene.alice))));
+    assert_eq!(scene.wraps(alices, gus.device()), Some(Vec::new()));
+
+    scene.purge();
+    scene.choose(Some(false), None);
+    scene.wait_hours(50);
+    assert_eq!(scene.wraps(id, scene.bob.device()), None, "a guest's keyring is collected like any other");
 }
 
 #[test]

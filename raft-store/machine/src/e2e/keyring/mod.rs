@@ -81,6 +81,12 @@ pub fn uses_keyrings(room: &RoomRow) -> bool {
     room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
 }
 
+/// True if users with a publish grant may write to an encrypted room as guests. Writing under a keyring takes only the
+/// members' public keys.
+pub fn takes_guests(room: &RoomRow) -> bool {
+    room.guests && uses_keyrings(room)
+}
+
 /// The terms of a stored keyring.
 fn terms_of(row: &KeyringRow) -> KeyringTerms {
     let keyring = row.keyring.as_ref().and_then(|signed| signed.decode_unverified::<Keyring>().ok());
@@ -129,13 +135,15 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
 /// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
 fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
     let VerifiedKeyring { user, terms, .. } = keyring;
-    let (room, access) = open_room(step.rows, keyring.room, user)?;
+    let (room, access) = open_room(step.rows, keyring.room, user, true)?;
     let subject = &room.subject;
     require(access.publish, || {
         let message = format!("{user} is a reader of room {subject} and may not publish; ask an admin of the room");
         reject(ErrorCode::Forbidden, message)
     })?;
-    require(access.member.is_some_and(|member| member.key_fingerprint == sha256(&actor.user_key)[..]), || {
+    // The room has no key of a guest. Readers compare the key in the proof with the one that they know.
+    let has_key = |member: MemberRow| member.key_fingerprint == sha256(&actor.user_key)[..];
+    require(access.member.map_or(takes_guests(&room), has_key), || {
         let message = format!(
             "store a keyring: room {subject} has recorded another user key for {user}; ask an admin of the room to \
              remove {user} and add {user} again"
@@ -151,11 +159,16 @@ fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &
     })
 }
 
-/// A room that was not removed, with the rights of a user who may read it.
-fn open_room<R: Rows>(rows: &R, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
+/// A room that was not removed, with the rights of a user who may read it, or of a guest if the call `admits_guests`.
+fn open_room<R: Rows>(
+    rows: &R,
+    id: RoomId,
+    user: &Handle,
+    admits_guests: bool,
+) -> Result<(RoomRow, RoomAccess), Reject> {
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let access = access::in_room(rows, id, &room, user.as_str());
-    require(access.subscribe, || room_not_found(id))?;
+    require(access.subscribe || (admits_guests && access.publish && takes_guests(&room)), || room_not_found(id))?;
     require(!closing::is_closed(&room), || closing::room_closed(&room))?;
     Ok((room, access))
 }
@@ -181,7 +194,7 @@ fn count_new(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> 
 pub(crate) fn add_wraps<R: Rows>(step: &mut Step<'_, R>, add: WrapsAdd) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
     let (user, giver) = keys::named(add.giver.as_ref())?;
-    open_room(step.rows, room, &user)?;
+    open_room(step.rows, room, &user, false)?;
     let mut wraps = parse_wraps(add.wraps)?;
     wraps.retain(|wrap| rows::exists(step.rows, &Key::Keyring(room, wrap.keyring)));
     store_wraps(step.rows, room, giver, wraps);
