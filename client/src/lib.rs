@@ -34,6 +34,7 @@ mod bus;
 mod credentials;
 pub mod e2e;
 mod error;
+pub mod headers;
 mod raw;
 mod transport;
 

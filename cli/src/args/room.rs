@@ -52,6 +52,10 @@ pub enum RoomCommand {
         /// `unibusctl whoami` before a message is published, and one identity file cannot be used on several machines.
         #[arg(long, conflicts_with = "plaintext")]
         forward_secret: bool,
+        /// Let users who have a publish grant write to the encrypted room as guests. Guests can see who its members are,
+        /// but cannot read its messages
+        #[arg(long, conflicts_with_all = ["plaintext", "forward_secret"])]
+        guests: bool,
         #[command(flatten)]
         retain: RetainArgs,
     },
@@ -79,6 +83,9 @@ pub enum RoomCommand {
         /// disk. The keyrings of earlier messages stay on the nodes
         #[arg(long, conflicts_with = "keyrings")]
         forward_secret: bool,
+        /// If `true`, users who have a publish grant may write to the encrypted room as guests, without reading it
+        #[arg(long, value_name = "BOOL")]
+        guests: Option<bool>,
         #[command(flatten)]
         retain: RetainArgs,
     },

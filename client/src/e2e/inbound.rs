@@ -171,6 +171,11 @@ impl InboundSession {
         self.device == other.device
     }
 
+    /// SHA-256 of the user key that vouches for the sending device.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        self.fingerprint
+    }
+
     /// Returns whether the session belongs to a room.
     pub fn is_of(&self, room: RoomId) -> bool {
         self.room == room.0
@@ -294,9 +299,14 @@ impl InboundSession {
         if !is_its_own || self.epoch != sealed.epoch || self.epoch != epoch {
             return Err(Refusal::BadCert);
         }
-        match roster.standing_at(shown.user, shown.sequence) {
-            Some((role, fingerprint)) if role >= RoomRole::Member && fingerprint == self.fingerprint => {}
-            _ => return Err(Refusal::GhostSender),
+        let takes_guests = roster.takes_guests_at(shown.sequence);
+        let may_publish = match roster.standing_at(shown.user, shown.sequence) {
+            // A guest cannot write in a member's name.
+            Some((role, fingerprint)) => fingerprint == self.fingerprint && (role >= RoomRole::Member || takes_guests),
+            None => takes_guests,
+        };
+        if !may_publish {
+            return Err(Refusal::GhostSender);
         }
         if roster.has(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }
     }

@@ -49,6 +49,8 @@ pub(super) struct Roster {
     /// The height of each event, and each user's standing by height. Unlike places, heights are signed.
     heights: BTreeMap<[u8; 32], u64>,
     tenures: BTreeMap<Handle, Vec<(u64, Standing)>>,
+    /// The signed choices about guests, with their places.
+    guests: Vec<(u64, bool)>,
     /// The fingerprint of the creator's user key.
     creator: [u8; 32],
     /// An admin has chosen keyrings at some time.
@@ -84,6 +86,7 @@ impl Roster {
             shared: BTreeSet::new(),
             heights: BTreeMap::new(),
             tenures: BTreeMap::new(),
+            guests: Vec::new(),
             creator: [0; 32],
             had_keyrings: false,
             node_knows_keyrings: false,
@@ -217,6 +220,9 @@ impl Roster {
             }
             self.row = self.machine.room(self.room).unwrap_or_default();
             self.note(sequence, &event.subject_user);
+            if matches!(event.op(), RosterOp::Create | RosterOp::Policy) {
+                self.guests.extend(event.guests.map(|guests| (sequence, guests)));
+            }
             self.had_keyrings |= uses_keyrings(&self.row);
             if self.height == 0 {
                 self.creator = event.subject_key_fingerprint[..].try_into().unwrap_or_default();
@@ -326,6 +332,11 @@ impl Roster {
     pub fn stands(&self, change: &RosterChange) -> bool {
         let event = change.entry.event.as_ref().map(Signed::payload_hash);
         event.is_some_and(|event| self.events.get(&event) == Some(&change.sequence.0))
+    }
+
+    /// Returns whether the room's admins had let guests in when a message at `sequence` was stored.
+    pub fn takes_guests_at(&self, sequence: u64) -> bool {
+        at(&self.guests, sequence).is_some_and(|guests| *guests)
     }
 
     /// The role and user key of a user when a message at `sequence` was stored.

@@ -2,7 +2,7 @@
 //! create them.
 
 use bytes::Bytes;
-use unibus_machine::KEYRINGS_LEVEL;
+use unibus_machine::{GUESTS_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -88,12 +88,15 @@ pub struct RoomSettings {
     /// suffices to read it. Otherwise keys travel only in letters, which gives forward secrecy but needs a lasting key
     /// store. `None`: a new room uses keyrings once every node supports them, and an existing one stays as it is.
     pub keyrings: Option<bool>,
+    /// Whether users with a publish grant may write to a room with keyrings as guests, who cannot read it. `None`: a new
+    /// room takes no guests, and an existing one stays as it is.
+    pub guests: Option<bool>,
 }
 
 impl RoomSettings {
     /// The default settings with this policy.
     pub fn new(policy: RoomPolicy) -> Self {
-        Self { policy, until_acked: None, keyrings: None }
+        Self { policy, until_acked: None, keyrings: None, guests: None }
     }
 
     /// Sets [`until_acked`](Self#structfield.until_acked).
@@ -104,6 +107,11 @@ impl RoomSettings {
     /// Sets [`keyrings`](Self#structfield.keyrings).
     pub fn keyrings(self, keyrings: bool) -> Self {
         Self { keyrings: Some(keyrings), ..self }
+    }
+
+    /// Sets [`guests`](Self#structfield.guests).
+    pub fn guests(self, guests: bool) -> Self {
+        Self { guests: Some(guests), ..self }
     }
 
     /// Checks that the settings fit together, for a new room or as a change of the room `before`. Creating or changing
@@ -119,6 +127,12 @@ impl RoomSettings {
 
         let until_acked = self.until_acked.unwrap_or(before.is_some_and(|room| room.until_acked));
         let keyrings = self.keyrings.unwrap_or(before.is_none_or(|room| room.keyrings));
+        let guests = self.guests.unwrap_or(before.is_some_and(|room| room.guests));
+        if guests && !(self.policy.encrypt && keyrings) {
+            let message = "only an encrypted room with keyrings can take guests; use keyrings, or turn guests off. In a \
+                           plaintext room, a publish grant is enough";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
         let conflicts = self.policy.encrypt && self.policy.share_history && until_acked && !keyrings;
         // A room that has this conflict already can still be changed in other ways.
         let conflicted = before
@@ -170,7 +184,7 @@ impl<P: Platform> Client<P> {
     /// Creates a room with these settings. `keyrings` in the answer says whether the room has got keyrings.
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         self.check_settings(&format!("create room {subject}"), &settings, None).await?;
-        let RoomSettings { policy, until_acked, keyrings } = settings;
+        let RoomSettings { policy, until_acked, keyrings, guests } = settings;
         let event = RosterEvent {
             room_id: mint(self.core.cluster_ms(), random(&self.core.platform)).to_bytes(),
             op: RosterOp::Create.into(),
@@ -180,6 +194,7 @@ impl<P: Platform> Client<P> {
             policy: Some(policy),
             until_acked,
             keyrings: keyrings.or(policy.encrypt.then_some(true)),
+            guests,
             subject: subject.as_str().into(),
             ..RosterEvent::default()
         };
@@ -371,13 +386,14 @@ impl<P: Platform> Client<P> {
         change: impl Fn(RoomSettings) -> RoomSettings,
     ) -> Result<v1::AppendRosterResponse, Error> {
         let change = |room: &v1::Room| {
-            let RoomSettings { policy, until_acked, keyrings } =
+            let RoomSettings { policy, until_acked, keyrings, guests } =
                 change(RoomSettings::new(room.policy.unwrap_or_default()));
             RosterEvent {
                 op: RosterOp::Policy.into(),
                 policy: Some(policy),
                 until_acked,
                 keyrings,
+                guests,
                 ..RosterEvent::default()
             }
         };
@@ -397,6 +413,9 @@ impl<P: Platform> Client<P> {
         }
         if settings.keyrings == Some(true) {
             self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
+        }
+        if settings.guests == Some(true) {
+            self.check_level(step, GUESTS_LEVEL, "let guests write to an encrypted room").await?;
         }
         Ok(())
     }
@@ -468,6 +487,11 @@ impl<P: Platform> Client<P> {
 fn mint(now_ms: u64, mut random: [u8; 16]) -> RoomId {
     random[..6].copy_from_slice(&now_ms.to_be_bytes()[2..]);
     RoomId(random)
+}
+
+/// Returns whether the caller can only write to an encrypted room, as nodes say.
+pub(crate) fn is_guest_in(room: &v1::Room) -> bool {
+    room.guests && room.own_role() == RoomRole::Unspecified
 }
 
 fn about(user: &Handle) -> RosterEvent {

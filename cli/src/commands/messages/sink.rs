@@ -262,7 +262,8 @@ fn write_item(writer: &mut impl Write, item: &Item, style: Style) -> io::Result<
             let time = rfc3339(message.time_ms);
             let body = message.blob().map_or_else(|| preview(&message.body, width), named);
             let place = place_words(message);
-            writeln!(writer, "{time}\t{}\t{place}\t{}\t{body}", message.subject, message.user)
+            let mark = if message.is_unverified() { " (unverified)" } else { "" };
+            writeln!(writer, "{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
         }
         (Style::Text { .. }, Item::Roster(change)) => {
             let (time, event) = (rfc3339(change.time_ms), change.event.as_ref());

@@ -22,15 +22,15 @@ const HEAD: [Column<'_>; 7] =
 /// Runs a command of `room`.
 pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<()> {
     match command {
-        RoomCommand::Create { subject, plaintext, ephemeral, share_history, forward_secret, retain } => {
+        RoomCommand::Create { subject, plaintext, ephemeral, share_history, forward_secret, guests, retain } => {
             let (encrypt, persist, share_history) = (!plaintext, !ephemeral, *share_history);
             let policy = RoomPolicy { encrypt, persist, share_history, ..RoomPolicy::default() };
             let until_acked = retain.retain_work.unwrap_or_default();
-            create(subject, with_retention(policy, *retain), until_acked, *forward_secret, global, out).await
+            create(subject, with_retention(policy, *retain), until_acked, *forward_secret, *guests, global, out).await
         }
-        RoomCommand::Update { subject, share_history, keyrings, forward_secret, retain } => {
+        RoomCommand::Update { subject, share_history, keyrings, forward_secret, guests, retain } => {
             let keyrings = (*keyrings || *forward_secret).then_some(*keyrings);
-            update(subject, *share_history, keyrings, *retain, global, out).await
+            update(subject, *share_history, keyrings, *guests, *retain, global, out).await
         }
         RoomCommand::List { filter, limit, all } => {
             let with_own = *all || filter.as_ref().is_some_and(names_own);
@@ -52,6 +52,7 @@ async fn create(
     policy: RoomPolicy,
     until_acked: bool,
     forward_secret: bool,
+    guests: bool,
     global: &Global,
     out: Output,
 ) -> Result<()> {
@@ -62,6 +63,9 @@ async fn create(
     }
     if forward_secret {
         settings = settings.keyrings(false);
+    }
+    if guests {
+        settings = settings.guests(true);
     }
     let made = client.create_room_with(subject, settings).await;
     let made = made.during(format!("create room {subject}")).map_err(|failure| {
@@ -103,14 +107,15 @@ async fn update(
     subject: &Subject,
     share_history: Option<bool>,
     keyrings: Option<bool>,
+    guests: Option<bool>,
     retain: RetainArgs,
     global: &Global,
     out: Output,
 ) -> Result<()> {
-    if retain == RetainArgs::default() && share_history.is_none() && keyrings.is_none() {
+    if retain == RetainArgs::default() && share_history.is_none() && keyrings.is_none() && guests.is_none() {
         return Err(Failure::usage(
             "room update: no setting to change was given; add at least one of --share-history, --keyrings, \
-             --forward-secret, --retain, --retain-age, --retain-bytes or --retain-messages",
+             --forward-secret, --guests, --retain, --retain-age, --retain-bytes or --retain-messages",
         ));
     }
     let client = Session::open(global, out)?.client;
@@ -128,6 +133,7 @@ async fn update(
         if let Some(keyrings) = keyrings {
             settings = settings.keyrings(keyrings);
         }
+        settings.guests = guests;
         settings
     };
     let done = client.update_room_with(subject, change).await.during(step)?;
@@ -350,6 +356,7 @@ pub(super) fn describe(room: &Room) -> Value {
             },
         },
         "keys": kind_of_keys(room),
+        "guests": room.guests,
         "shard": room.shard,
         "floor": room.floor,
         "head": room.head,
@@ -371,6 +378,7 @@ fn policy_words(room: &Room) -> String {
         if policy.persist { "stored" } else { "ephemeral" },
         if policy.sign { "signed" } else { "" },
         if policy.share_history { "history shared" } else { "" },
+        if room.guests { "guests" } else { "" },
     ];
     words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(",")
 }

@@ -109,6 +109,10 @@ impl<P: Platform> Sealer<P> {
         }
 
         let writer = self.client.identity().device_name();
+        if state.rosters[&room].standing_at(&writer.user, u64::MAX).is_none() {
+            // Letters travel only between members, and the clients that need them refuse a guest's messages.
+            letter_readers.clear();
+        }
         let terms = KeyringTerms {
             room_id: room.to_bytes(),
             user: writer.user,

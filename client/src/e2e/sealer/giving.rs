@@ -10,6 +10,7 @@ use unibus_proto::v1::{AddWrapsRequest, ListKeyringsRequest};
 use super::{Sealer, State};
 use crate::e2e::keyring::{Giver, Keyring, Reader};
 use crate::e2e::roster::Roster;
+use crate::raw::rooms::is_guest_in;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
@@ -115,12 +116,13 @@ impl<P: Platform> Sealer<P> {
         Ok(shared)
     }
 
-    /// Like [`listed_room`](Self::listed_room), but `None` unless nodes may keep keyrings of the room.
+    /// Like [`listed_room`](Self::listed_room), but `None` unless nodes may keep keyrings of the room that this user may
+    /// read.
     pub(super) async fn room_with_keyrings(
         &self,
         room: &unibus_proto::v1::Room,
     ) -> Result<Option<(RoomId, State)>, Error> {
-        if !room.policy.is_some_and(|policy| policy.encrypt) {
+        if !room.policy.is_some_and(|policy| policy.encrypt) || is_guest_in(room) {
             return Ok(None);
         }
         Ok(self.listed_room(room).await?.filter(|(id, state)| state.rosters[id].may_have_keyrings()))

@@ -14,7 +14,7 @@ use super::{Purpose, Sealer, State, backup, history, questions};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::{InboundSession, Shown};
 use crate::e2e::olm::Olm;
-use crate::e2e::roster::place_of;
+use crate::e2e::roster::{Roster, place_of};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
@@ -108,7 +108,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged.
-    pub async fn open(&self, message: Received) -> Result<Opened, Error> {
+    pub async fn open(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
         if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
@@ -134,10 +134,27 @@ impl<P: Platform> Sealer<P> {
             // The message was not read, so it would contradict the content of later ones once its key arrives.
             state.passed.remove(&message.room_id);
         }
+        if opened.is_ok() && self.is_unverified_guest(&state, &message).await? {
+            message.mark_unverified();
+        }
         Ok(match opened {
             Ok(body) => Opened { message: Received { body, ..message }, refusal: None, is_plain: false },
             Err(refusal) => Opened { message, refusal: Some(refusal), is_plain: false },
         })
+    }
+
+    /// Returns whether an opened message comes from a guest whose user key neither the key store nor the trust file pins.
+    async fn is_unverified_guest(&self, state: &State, message: &Received) -> Result<bool, Error> {
+        let is_guest = |roster: &Roster| {
+            roster.takes_guests_at(place_of(message)) && roster.standing_at(&message.user, place_of(message)).is_none()
+        };
+        if !state.rosters.get(&message.room_id).is_some_and(is_guest) {
+            return Ok(false);
+        }
+        let Ok(user) = message.user.parse() else { return Ok(true) };
+        let name = SealedBody::decode(message.body.clone()).map(|sealed| session_name(message, &sealed));
+        let shown = name.ok().and_then(|name| state.openings.get(&name)).map(InboundSession::fingerprint);
+        Ok(self.known(&user).await?.is_none_or(|known| Some(known.fingerprint) != shown))
     }
 
     async fn unseal(&self, state: &mut State, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {

@@ -95,6 +95,9 @@ pub struct Room {
     /// True if keys travel only in letters, false for keyrings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forward_secret: Option<bool>,
+    /// True if users with a publish grant may write to the encrypted room.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guests: Option<bool>,
     /// True if messages go once every consumer has acknowledged them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retain_work: Option<bool>,
@@ -255,6 +258,7 @@ impl Room {
             stored: Some(persist),
             share_history: (encrypt && persist).then_some(share_history),
             forward_secret: (encrypt && !room.keyrings).then_some(true),
+            guests: room.keyrings.then_some(room.guests),
             retain_work: persist.then_some(room.until_acked),
             retain_age: persist.then_some(max_age_ms),
             retain_bytes: persist.then_some(max_bytes),
@@ -266,7 +270,7 @@ impl Room {
 
     /// Leaves out the settings that are off or unlimited.
     pub fn omit_defaults(&mut self) {
-        for switch in [&mut self.share_history, &mut self.retain_work] {
+        for switch in [&mut self.share_history, &mut self.guests, &mut self.retain_work] {
             switch.take_if(|is_on| !*is_on);
         }
         for limit in [&mut self.retain_age, &mut self.retain_bytes, &mut self.retain_messages] {
@@ -278,7 +282,8 @@ impl Room {
     pub fn described(&self) -> v1::Room {
         let policy = self.policy();
         let keyrings = policy.encrypt && self.forward_secret != Some(true);
-        v1::Room { policy: Some(policy), until_acked: self.is_work(), keyrings, ..v1::Room::default() }
+        let guests = self.guests == Some(true);
+        v1::Room { policy: Some(policy), until_acked: self.is_work(), keyrings, guests, ..v1::Room::default() }
     }
 
     /// The settings that are given, on top of the policy `base`.
@@ -298,6 +303,7 @@ impl Room {
         });
         settings.until_acked = self.retain_work;
         settings.keyrings = self.forward_secret.map(|forward_secret| !forward_secret);
+        settings.guests = self.guests;
         settings
     }
 

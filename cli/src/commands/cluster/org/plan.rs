@@ -247,7 +247,8 @@ impl Differ<'_> {
         }
         let is_work = wanted.retain_work.unwrap_or(known.is_work());
         let keeps_keys = wanted.forward_secret.is_none_or(|wanted| wanted == known.forward_secret.unwrap_or(false));
-        if before == after && known.is_work() == is_work && keeps_keys {
+        let guests = wanted.guests.filter(|wanted| *wanted != known.guests.unwrap_or(false));
+        if before == after && known.is_work() == is_work && keeps_keys && guests.is_none() {
             return;
         }
 
@@ -266,7 +267,8 @@ impl Differ<'_> {
             Some(false) => ", keyrings",
             None => "",
         };
-        let result = format!("{}{history}{keys}", retention_words(&after, is_work));
+        let guests = guests.map_or("", |guests| if guests { ", guests" } else { ", no guests" });
+        let result = format!("{}{history}{keys}{guests}", retention_words(&after, is_work));
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
         match drops {
             true => self.remove(

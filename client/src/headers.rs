@@ -1,0 +1,88 @@
+//! The headers with which programs and people hold conversations in a room: threads, replies and reactions.
+//!
+//! They are a convention of clients, which nodes neither check nor use. Like all headers they are not encrypted, but in
+//! an encrypted room a node cannot change them unnoticed.
+//!
+//! ```
+//! use unibus_client::{Message, Received, headers};
+//!
+//! fn answer(question: &Received) -> Message {
+//!     Message::new("the disks are fine").replying_to(question)
+//! }
+//!
+//! let first = Message::new("how are the disks?").header(headers::THREAD, "disks");
+//! ```
+
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::Header;
+
+use crate::{Message, Received};
+
+/// The name of the conversation to which a message belongs.
+pub const THREAD: &str = "unibus-thread";
+/// The sequence of the message in the same room that this one answers, in decimal.
+pub const REPLY_TO: &str = "unibus-reply-to";
+/// The sequence of the message in the same room to which this one reacts, in decimal. The body is the reaction.
+pub const REACTION_TO: &str = "unibus-reaction-to";
+/// The user to whom a message is addressed. All members can still read it.
+pub const TO: &str = "unibus-to";
+/// The reader's SDK adds this header to the message of a guest whose user key it does not know.
+pub const UNVERIFIED: &str = "unibus-unverified";
+
+impl Message {
+    /// Makes the message a reply to another one of its room, in that message's thread.
+    pub fn replying_to(self, other: &Received) -> Self {
+        self.in_thread_of(other).header(REPLY_TO, other.sequence.0.to_string())
+    }
+
+    /// Makes the message a reaction to another one of its room, in that message's thread.
+    pub fn reacting_to(self, other: &Received) -> Self {
+        self.in_thread_of(other).header(REACTION_TO, other.sequence.0.to_string())
+    }
+
+    fn in_thread_of(self, other: &Received) -> Self {
+        match other.thread() {
+            Some(thread) => self.header(THREAD, thread),
+            None => self,
+        }
+    }
+}
+
+impl Received {
+    /// The name of the message's conversation.
+    pub fn thread(&self) -> Option<&str> {
+        self.value_of(THREAD)
+    }
+
+    /// The message of the same room that this one answers.
+    pub fn reply_to(&self) -> Option<Sequence> {
+        self.value_of(REPLY_TO)?.parse().ok().map(Sequence)
+    }
+
+    /// The message of the same room to which this one reacts.
+    pub fn reaction_to(&self) -> Option<Sequence> {
+        self.value_of(REACTION_TO)?.parse().ok().map(Sequence)
+    }
+
+    /// The user to whom the message is addressed.
+    pub fn addressee(&self) -> Option<&str> {
+        self.value_of(TO)
+    }
+
+    /// Returns whether the sender is a guest of an encrypted room, for whose name only the nodes vouch.
+    pub fn is_unverified(&self) -> bool {
+        self.headers.iter().any(|header| header.name == UNVERIFIED)
+    }
+
+    pub(crate) fn mark_unverified(&mut self) {
+        // The sender must not be able to choose the value.
+        self.headers.retain(|header| header.name != UNVERIFIED);
+        self.headers.push(Header { name: UNVERIFIED.into(), value: "true".into() });
+    }
+
+    /// The value of the first header with this name, unless it is empty.
+    fn value_of(&self, name: &str) -> Option<&str> {
+        let header = self.headers.iter().find(|header| header.name == name)?;
+        Some(header.value.as_str()).filter(|value| !value.is_empty())
+    }
+}
