@@ -6,9 +6,12 @@
 //! | `agent.NAME.in` | tasks and answers for the agent; its consumer `inbox` delivers them |
 //! | `agent.NAME.out` | the agent's announcements |
 //! | `agent.NAME.live` | ephemeral: programs that run as the agent listen, so others see that it is present |
+//! | `agent.NAME.to.USER` | the agent's answers to a user who has no inbox |
 
 use serde_json::{Value, json};
+use unibus_client::{Message, Received, headers};
 use unibus_proto::id::Handle;
+use unibus_proto::limits::HEADER_VALUE_BYTES_MAX;
 use unibus_proto::subject::Subject;
 
 /// The name of the schema.
@@ -57,6 +60,12 @@ impl Place {
     }
 }
 
+/// Returns whether a subject is that of one of the rooms above.
+pub fn is_of_an_agent(subject: &str) -> bool {
+    let place = subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')).map(|(_, place)| place);
+    place.is_some_and(|place| place.starts_with("to.") || Place::ALL.iter().any(|known| known.as_str() == place))
+}
+
 /// A message between agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
@@ -71,8 +80,37 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// The message as it is published.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    /// The message as it is published for programs. The thread is in the body as well as in its header.
+    pub fn to_message(&self) -> Message {
+        self.with_thread(Message::new(self.to_bytes()))
+    }
+
+    /// The message as it is published for people: bare text, unless that would read back as something else.
+    pub fn to_readable_message(&self) -> Message {
+        let bare = Self { thread: self.thread_header().map(str::to_owned), ..Self::read(&self.text) };
+        if bare == *self { self.with_thread(Message::new(self.text.clone())) } else { self.to_message() }
+    }
+
+    fn with_thread(&self, message: Message) -> Message {
+        match self.thread_header() {
+            Some(thread) => message.header(headers::THREAD, thread),
+            None => message,
+        }
+    }
+
+    /// The thread, if it can be the value of a header.
+    fn thread_header(&self) -> Option<&str> {
+        let fits = |thread: &&str| thread.len() <= HEADER_VALUE_BYTES_MAX && !thread.contains(char::is_control);
+        self.thread.as_deref().filter(fits)
+    }
+
+    /// Reads a message. The thread is that of its header, or else that of its body.
+    pub fn of(message: &Received) -> Self {
+        let body = Self::read(std::str::from_utf8(&message.body).unwrap_or_default());
+        Self { thread: message.thread().map(str::to_owned).or(body.thread), ..body }
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
         let value = json!({
             "schema": SCHEMA,
             "text": self.text,
@@ -84,7 +122,7 @@ impl Envelope {
     }
 
     /// Parses a body. Any text that is no such object becomes `text`.
-    pub fn read(body: &str) -> Self {
+    fn read(body: &str) -> Self {
         let plain = || Self { text: body.to_owned(), ..Self::default() };
         let Ok(Value::Object(object)) = serde_json::from_str::<Value>(body) else { return plain() };
         let text = |name: &str| object.get(name).and_then(Value::as_str).map(str::to_owned);
@@ -117,6 +155,20 @@ mod tests {
             assert_eq!(Envelope::read(text), Envelope { text: text.into(), ..Envelope::default() });
         }
         assert_eq!(Envelope::read("{\"text\":\"a\",\"reply_to\":\"a..b\",\"files\":[1]}").reply_to, None);
+    }
+
+    #[test]
+    fn people_get_bare_text_unless_it_would_be_misread() {
+        let body = |envelope: &Envelope| envelope.to_readable_message().body;
+        let plain = Envelope { text: "all fine".into(), thread: Some("t1".into()), ..Envelope::default() };
+        assert_eq!(body(&plain), "all fine");
+        assert_eq!(plain.to_readable_message().headers[0].value, "t1");
+
+        let with_file = Envelope { files: vec!["ops.files/42".into()], ..plain.clone() };
+        let like_an_envelope = Envelope { text: r#"{"text": "a", "reply_to": "b.c"}"#.into(), ..plain };
+        for envelope in [with_file, like_an_envelope] {
+            assert_eq!(body(&envelope), envelope.to_bytes());
+        }
     }
 
     #[test]

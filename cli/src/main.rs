@@ -13,6 +13,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod again;
+mod answers;
 mod args;
 mod body;
 mod commands;

@@ -20,4 +20,8 @@ pub struct McpArgs {
     /// cannot transfer files
     #[arg(long, value_name = "DIR")]
     pub files: Option<PathBuf>,
+    /// Take tasks only from the agent's inbox. Without this option, the messages of every stored room to which the agent
+    /// was added as a member are tasks too
+    #[arg(long)]
+    pub inbox_only: bool,
 }

@@ -9,6 +9,7 @@ mod bench_rooms;
 mod bench_seal;
 mod blob;
 mod catalogue;
+mod chat;
 mod check;
 mod cluster;
 mod consumer;
@@ -51,6 +52,7 @@ pub use bench_rooms::BenchRoomsArgs;
 pub use bench_seal::BenchSealArgs;
 pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_asked as is_catalogue_asked};
+pub use chat::ChatArgs;
 pub use check::{CheckArgs, Probe};
 pub use cluster::{CertCommand, CertRotateArgs, CertSignRestoreArgs, StatusArgs};
 pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
@@ -190,10 +192,12 @@ pub enum Command {
     )]
     Blob(BlobCommand),
     #[allow(missing_docs)]
+    Chat(ChatArgs),
+    #[allow(missing_docs)]
     Gate(GateArgs),
     #[allow(missing_docs)]
     Mcp(McpArgs),
-    /// Creates and lists agents: language models and other programs with an inbox
+    /// Creates, asks and lists agents: language models and other programs with an inbox
     #[command(
         subcommand,
         before_help = "Examples:
@@ -418,9 +422,10 @@ Messages:
   reply        Answers each request sent to a room by running a command and returning its output
   explain      Explains why a message can or cannot be read, or why a consumer does not deliver it
   blob         Stores and fetches files of any size
+  chat         Shows a room's messages and sends the lines that you type
   gate         Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
   mcp          Runs a Model Context Protocol (MCP) server that lets a language model use unibus
-  agent        Creates and lists agents: language models and other programs with an inbox
+  agent        Creates, asks and lists agents: language models and other programs with an inbox
 Rooms:
   room         Manages rooms and their members
 People:

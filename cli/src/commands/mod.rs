@@ -14,7 +14,7 @@ use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
 use cluster::{audit, backup, cert, check, config, group, node, org, status, top, verify};
 pub use messages::program::watchdog;
-use messages::{agent, blob, consume, consumer, explain, gate, mcp, publish, request, subscribe};
+use messages::{agent, blob, chat, consume, consumer, explain, gate, mcp, publish, request, subscribe};
 use people::{device, grant, identity, key, service, trust, user};
 use rooms::room;
 use tools::{bench, profile, support_bundle};
@@ -43,6 +43,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Reply(args) => request::reply(args, global, out).await?,
         Command::Explain(args) => return explain::run(args, global, out).await,
         Command::Blob(command) => blob::run(command, global, out).await?,
+        Command::Chat(args) => Box::pin(chat::run(args, global, out)).await?,
         Command::Gate(args) => gate::run(args, global, out).await?,
         Command::Mcp(args) => mcp::run(args, global, out).await?,
         Command::Agent(command) => agent::run(command, global, out).await?,

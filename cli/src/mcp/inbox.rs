@@ -1,114 +1,65 @@
-//! The messages that a model works on. A consumer delivers them, and they stay with this program while it runs,
-//! however long the model takes; when it ends, the next program gets them.
+//! The tasks that a model works on. A task stays with this program from the moment it is shown until the model finishes
+//! it, however long that takes; when the program ends, the next one gets it. No other task is kept here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use futures::StreamExt;
+use parking_lot::Mutex;
+use rmcp::model::RequestId;
 use serde_json::Value;
-use tokio::sync::OnceCell;
-use unibus_client::{ErrorCode, JobOutcome, Jobs, LeasedJob, Start, Unibus};
+use unibus_client::{JobOutcome, Jobs, LeasedJob, Received, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::ConsumerSettings;
 
-use crate::envelope::{Envelope, INBOX, Place};
+use super::letter::{fitting, show};
+use super::sources::{Batch, LISTING_LIFETIME, Sources};
+use crate::envelope::Envelope;
 use crate::exit::{Failure, Result};
-use crate::rooms::entry::describe;
+use crate::parse::MessagePlace;
 use crate::session::During;
 
-/// Messages that are fetched at a time.
-const TOGETHER: u32 = 16;
-/// Time after which other waiting calls search again.
-const TURN: Duration = Duration::from_secs(1);
+/// Tasks that are searched for an answer in order to finish it: the most that one fetch returns.
+const SEARCHED_MAX: u32 = 256;
+/// Answers that are remembered until the consumer delivers them.
+const ANSWERED_MAX: usize = 1_024;
+/// Time for which a message is put off while `ask` waits in its conversation.
+const AWAITED_DELAY: Duration = Duration::from_secs(1);
+
+/// A room and a sequence.
+type Key = (Subject, u64);
 
 /// The inbox of an agent.
 pub struct Inbox {
     bus: Unibus,
-    room: std::result::Result<Subject, String>,
-    jobs: OnceCell<Jobs>,
-    /// Held by the call that fetches messages for all calls.
-    turn: tokio::sync::Mutex<()>,
+    sources: Sources,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Fetched, but not shown yet.
-    unseen: BTreeMap<u64, Value>,
-    /// Shown to the model, which has not finished them.
-    held: BTreeMap<u64, Question>,
-    /// The jobs of all unseen and held messages, which keep them with this program.
-    leased: BTreeMap<u64, LeasedJob>,
-    /// Unseen messages whose sequence was that of a held one, which a restore of the cluster has lost.
-    replacing: BTreeSet<u64>,
+    /// The tasks that were shown to the model, which has not finished them.
+    held: BTreeMap<Key, Held>,
     /// Conversations whose answer a call waits for.
     awaited: BTreeSet<String>,
+    /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
+    answered: BTreeMap<Key, u64>,
 }
 
-/// The part of a question that its answer needs.
-#[derive(Clone, Debug, Default)]
-pub struct Question {
-    /// The name of the conversation.
-    pub thread: Option<String>,
-    /// The room that gets the answer.
-    pub reply_to: Option<Subject>,
+struct Held {
+    job: LeasedJob,
+    jobs: Jobs,
+    /// The call that has shown the task.
+    call: RequestId,
 }
 
-impl Question {
-    /// The question in a message with this body from a user. By default the answer goes to that user's inbox.
-    pub fn of(body: &str, user: &str) -> Self {
-        let Envelope { thread, reply_to, .. } = Envelope::read(body);
-        Self { thread, reply_to: reply_to.or_else(|| Place::In.of(user).ok()) }
-    }
-}
-
-/// A selection of messages.
-#[derive(Clone, Copy)]
-pub enum Wanted<'a> {
-    /// The next messages, up to a number.
-    Next(usize),
-    /// One message of this conversation.
-    Thread(&'a str),
-}
-
-fn thread_of(message: &Value) -> Option<String> {
-    Envelope::read(message["text"].as_str()?).thread
-}
-
-impl State {
-    fn add(&mut self, job: LeasedJob) {
-        let place = job.message.sequence.0;
-        let mut value = describe(&job.message, None);
-        value["deliveries"] = job.deliveries.into();
-        let is_another = self.leased.get(&place).is_some_and(|held| held.message.time_ms != job.message.time_ms);
-        if is_another {
-            self.replacing.insert(place);
-        }
-        self.unseen.insert(place, value);
-        self.leased.insert(place, job);
-    }
-
-    fn take(&mut self, wanted: Wanted<'_>) -> Vec<Value> {
-        let (unseen, awaited) = (&self.unseen, &self.awaited);
-        let is_wanted = |message: &Value| {
-            let thread = thread_of(message);
-            match wanted {
-                Wanted::Next(_) => !thread.is_some_and(|thread| awaited.contains(&thread)),
-                Wanted::Thread(wanted) => thread.as_deref() == Some(wanted),
-            }
-        };
-        let most = if let Wanted::Next(most) = wanted { most } else { 1 };
-        let found = unseen.iter().filter(|(_, message)| is_wanted(message)).take(most);
-        let places: Vec<u64> = found.map(|(place, _)| *place).collect();
-        let taken: Vec<_> = places.iter().filter_map(|place| self.unseen.remove(place)).collect();
-        for (place, message) in places.into_iter().zip(&taken) {
-            let text = |field: &str| message[field].as_str().unwrap_or_default();
-            self.replacing.remove(&place);
-            self.held.insert(place, Question::of(text("text"), text("user")));
-        }
-        taken
-    }
+/// The result of [`Inbox::take`].
+#[derive(Default)]
+pub struct Taken {
+    /// The new tasks, as the model sees them.
+    pub shown: Vec<Value>,
+    /// True if further tasks may be waiting.
+    pub has_more: bool,
 }
 
 /// Reserves the answers of a conversation for a call, until it is dropped.
@@ -116,141 +67,206 @@ pub struct Awaited<'a>(&'a Inbox, String);
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        self.0.state().awaited.remove(&self.1);
+        self.0.state.lock().awaited.remove(&self.1);
     }
 }
 
 impl Inbox {
     /// The inbox of the user of the bus. Nothing is sent yet.
-    pub fn new(bus: Unibus) -> Self {
-        Self {
-            room: Place::In.of_user(&bus.identity().handle),
-            bus,
-            jobs: OnceCell::new(),
-            turn: tokio::sync::Mutex::default(),
-            state: Mutex::default(),
+    pub fn new(bus: Unibus, inbox_only: bool) -> Self {
+        Self { sources: Sources::new(bus.clone(), inbox_only), bus, state: Mutex::default() }
+    }
+
+    /// The rooms from which the tasks come.
+    pub fn sources(&self) -> &Sources {
+        &self.sources
+    }
+
+    /// Returns up to `limit` tasks as soon as there is one, or none if none arrives by `until`.
+    pub async fn take(&self, limit: u32, until: Instant, call: &RequestId) -> Result<Taken> {
+        let mut wait = Duration::ZERO;
+        loop {
+            // One more than is wanted shows whether more are waiting.
+            let mut batches = self.sources.fetch(limit + 1, wait).await?;
+            let is_full = batches.iter().any(|batch| batch.leased.len() > limit as usize);
+            let mut has_passed = false;
+            for batch in &mut batches {
+                has_passed |= self.pass_over(batch).await?;
+            }
+
+            let mut taken = self.hold(&mut batches, limit as usize, call);
+            taken.has_more |= is_full;
+            futures::future::join_all(batches.into_iter().map(Batch::release)).await;
+            let left = until.saturating_duration_since(Instant::now());
+            if !taken.shown.is_empty() || (left.is_zero() && !has_passed) {
+                return Ok(taken);
+            }
+            wait = left.min(LISTING_LIFETIME);
         }
     }
 
-    /// The room.
-    pub fn room(&self) -> Result<&Subject> {
-        self.room.as_ref().map_err(|problem| Failure::local(format!("inbox: {problem}")))
+    /// Takes the messages out of a batch that the model is not to see. Returns whether it has finished any.
+    async fn pass_over(&self, batch: &mut Batch) -> Result<bool> {
+        let mut finished = Vec::new();
+        let mut awaited = Vec::new();
+        for job in std::mem::take(&mut batch.leased) {
+            let message = &job.message;
+            let mut state = self.state.lock();
+            let answered = state.answered.remove(&(batch.room.clone(), message.sequence.0));
+            if answered == Some(message.time_ms) || !self.is_for_agent(message) {
+                finished.push(job);
+            } else if Envelope::of(message).thread.is_some_and(|thread| state.awaited.contains(&thread)) {
+                awaited.push(job);
+            } else {
+                batch.leased.push(job);
+            }
+        }
+
+        let has_finished = !finished.is_empty();
+        let step = format!("read {}", batch.room);
+        batch.jobs.settle(finished, JobOutcome::Done).await.during(&step)?;
+        batch.jobs.settle(awaited, JobOutcome::Defer(AWAITED_DELAY)).await.during(&step)?;
+        Ok(has_finished)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+    /// Returns whether a message is meant for the agent. In a shared room its own messages are not, and neither are
+    /// reactions and messages to another user. Answers name their user, so two agents do not answer each other's for ever.
+    fn is_for_agent(&self, message: &Received) -> bool {
+        let agent = self.bus.identity().handle.as_str();
+        let is_in_inbox = self.sources.inbox().is_ok_and(|inbox| inbox.as_str() == &*message.subject);
+        let is_for_other = message.addressee().is_some_and(|user| user != agent);
+        is_in_inbox || !(&*message.user == agent || message.reaction_to().is_some() || is_for_other)
     }
 
-    /// The jobs of the inbox. The first call creates its consumer.
-    async fn jobs(&self) -> Result<&Jobs> {
-        let room = self.room()?;
-        let open = async || {
-            let made = self.bus.change_consumer(room, INBOX, ConsumerSettings::default(), Some(Start::Earliest), false);
-            made.await.during(format!("open the inbox {room}")).map_err(|failure| {
-                let is_missing = failure.code == ErrorCode::RoomNotFound.as_str();
-                let agent = &self.bus.identity().handle;
-                if is_missing {
-                    failure.remedy(format!(
-                        "{agent} has no inbox. Run the server as an agent that an admin has made with `unibusctl agent \
-                         new NAME`, or ask an admin to create the room {room} and add {agent} as a member"
-                    ))
-                } else {
-                    failure
-                }
-            })?;
-            // A model may take any time.
-            Ok::<_, Failure>(self.bus.worker(room.as_str(), INBOX).job_timeout(Duration::MAX).jobs()?)
+    /// Moves the oldest jobs of the batches to the held ones, as many as fit into an answer.
+    fn hold(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> Taken {
+        let mut state = self.state.lock();
+        let mut shown = Vec::new();
+        while shown.len() < limit {
+            let waiting = batches.iter_mut().filter(|batch| !batch.leased.is_empty());
+            let Some(batch) = waiting.min_by_key(|batch| batch.leased[0].message.time_ms) else { break };
+            let mut task = show(&batch.leased[0].message, None, 0);
+            if batch.leased[0].deliveries > 1 {
+                task["deliveries"] = batch.leased[0].deliveries.into();
+            }
+            shown.push(task);
+            if fitting(&shown) < shown.len() {
+                shown.pop();
+                break;
+            }
+            let job = batch.leased.remove(0);
+            let key = (batch.room.clone(), job.message.sequence.0);
+            state.held.insert(key, Held { job, jobs: batch.jobs.clone(), call: call.clone() });
+        }
+        Taken { shown, has_more: batches.iter().any(|batch| !batch.leased.is_empty()) }
+    }
+
+    /// The ids of the tasks that were shown by other calls, and are not finished. Forgets those of rooms that the agent
+    /// has lost.
+    pub async fn unfinished(&self, call: &RequestId) -> Vec<String> {
+        let rooms = self.sources.current().await.ok();
+        let mut state = self.state.lock();
+        state.held.retain(|(room, _), _| rooms.as_ref().is_none_or(|rooms| rooms.contains_key(room)));
+        let earlier = state.held.iter().filter(|(_, held)| held.call != *call);
+        earlier.map(|((room, sequence), _)| format!("{room}/{sequence}")).collect()
+    }
+
+    /// The message of a task that the model is working on.
+    pub fn task(&self, place: &MessagePlace) -> Option<Received> {
+        let key = (place.subject.clone(), place.sequence);
+        self.state.lock().held.get(&key).map(|held| held.job.message.clone())
+    }
+
+    /// The consumer that delivers the message at a place; an error if the agent takes no tasks from that room.
+    pub async fn consumer_of(&self, MessagePlace { subject, sequence }: &MessagePlace) -> Result<Jobs> {
+        self.sources.current().await?.remove(subject).ok_or_else(|| {
+            Failure::usage(format!("id: {subject}/{sequence} is not a message in your inbox"))
+                .remedy("inbox shows their ids")
+        })
+    }
+
+    /// Reports the result of a task to its consumer.
+    pub async fn settle(&self, jobs: &Jobs, place: &MessagePlace, outcome: JobOutcome) -> Result<()> {
+        let held = self.state.lock().held.remove(&(place.subject.clone(), place.sequence));
+        let settled = match held {
+            Some(held) => held.jobs.settle(vec![held.job], outcome).await,
+            // The model may have got the task from an earlier program.
+            None => jobs.settle_sequences(vec![Sequence(place.sequence)], outcome).await,
         };
-        self.jobs.get_or_try_init(open).await
+        settled.during(format!("finish {}/{}", place.subject, place.sequence))
     }
 
     /// Reserves the answers of a conversation for the caller until the result is dropped.
     pub fn expect(&self, thread: &str) -> Awaited<'_> {
-        self.state().awaited.insert(thread.to_owned());
+        self.state.lock().awaited.insert(thread.to_owned());
         Awaited(self, thread.to_owned())
     }
 
-    /// Returns messages as soon as there is one, or none if none arrives by `until`.
-    pub async fn take(&self, wanted: Wanted<'_>, until: Instant) -> Result<Vec<Value>> {
-        let jobs = self.jobs().await?;
-        let mut is_first = true;
-        loop {
-            let found = self.state().take(wanted);
-            let left = until.saturating_duration_since(Instant::now());
-            if !found.is_empty() || left.is_zero() && !is_first {
-                return Ok(found);
-            }
-            let Ok(_turn) = tokio::time::timeout(left.max(TURN), self.turn.lock()).await else { continue };
-            // Another call may have fetched it.
-            let found = self.state().take(wanted);
-            if !found.is_empty() {
-                return Ok(found);
-            }
-            is_first = false;
-            for job in jobs.fetch(TOGETHER, left.min(TURN)).await.during("read the inbox")? {
-                self.state().add(job);
+    /// Waits for the first message of a conversation in some rooms, each from a sequence on. It reads the rooms beside
+    /// their consumers, so that no task waits here meanwhile.
+    pub async fn answer(&self, thread: &str, starts: &BTreeMap<Subject, u64>) -> Result<Received> {
+        const STEP: &str = "wait for the answer";
+        let mut rooms = Vec::new();
+        for (room, start) in starts {
+            rooms.push(Box::pin(self.bus.subscribe(room.as_str()).from_sequence(*start).await.during(STEP)?));
+        }
+        let mut messages = futures::stream::select_all(rooms);
+        while let Some(message) = messages.next().await {
+            let message = match message {
+                Err(error) if error.refusal().is_some() => continue,
+                message => message.during(STEP)?,
+            };
+            if self.is_for_agent(&message) && Envelope::of(&message).thread.as_deref() == Some(thread) {
+                return Ok(message);
             }
         }
+        Err(Failure::local(format!("{STEP}: the subscription has ended")).remedy("the answer will arrive in inbox"))
     }
 
-    /// Returns messages to the inbox that did not fit into an answer.
-    pub fn put_back(&self, messages: Vec<Value>) {
-        let mut state = self.state();
-        for message in messages {
-            if let Some(place) = message["sequence"].as_u64() {
-                state.held.remove(&place);
-                state.unseen.insert(place, message);
+    /// Finishes an answer that [`answer`](Self::answer) has found, so that it does not come again as a task.
+    pub async fn finish_answer(&self, answer: &Received) -> Result<()> {
+        const STEP: &str = "finish the answer";
+        let found = self.sources.current().await?.into_iter().find(|(room, _)| room.as_str() == &*answer.subject);
+        let Some((room, jobs)) = found else { return Ok(()) };
+        {
+            let mut state = self.state.lock();
+            if state.answered.len() >= ANSWERED_MAX {
+                state.answered.pop_first();
             }
+            state.answered.insert((room.clone(), answer.sequence.0), answer.time_ms);
         }
-    }
 
-    /// The question in a message that the model is working on.
-    pub fn question(&self, place: u64) -> Option<Question> {
-        self.state().held.get(&place).cloned()
-    }
-
-    /// Reports the result of a message to the consumer.
-    pub async fn settle(&self, place: u64, fate: Fate) -> Result<()> {
-        let jobs = self.jobs().await?;
-        let outcome = match fate {
-            Fate::Done => JobOutcome::Done,
-            Fate::Failed => JobOutcome::DeadLetter,
-            Fate::Later => JobOutcome::Retry,
-        };
-        let step = format!("finish message {place} of the inbox");
-        if self.state().replacing.contains(&place) {
-            // The model means the lost message, and has not seen the new one.
-            self.state().held.remove(&place);
+        // A consumer accepts the result of a message only after it has delivered that message.
+        let leased = jobs.fetch(SEARCHED_MAX, Duration::ZERO).await.during(STEP)?;
+        let is_delivered = leased.iter().any(|job| job.message.sequence == answer.sequence);
+        let mut batch = Batch { room, jobs: jobs.clone(), leased };
+        self.pass_over(&mut batch).await?;
+        batch.release().await;
+        if is_delivered {
             return Ok(());
         }
-        let leased = self.state().leased.remove(&place);
-        let settled = match leased {
-            Some(job) => jobs.settle(vec![job], outcome).await,
-            // The model may have got the message from an earlier program.
-            None => jobs.settle_sequences(vec![Sequence(place)], outcome).await,
-        };
-        settled.during(step)?;
-        self.state().held.remove(&place);
-        Ok(())
+        // Another call may have put it off.
+        jobs.settle_sequences(vec![answer.sequence], JobOutcome::Done).await.during(STEP)
     }
 
-    /// Returns unfinished messages. A delivery counts only if the model has seen the message.
+    /// Returns the tasks of a call whose answer the model has not seen. Their deliveries do not count.
+    pub async fn take_back(&self, call: &RequestId) {
+        let unseen: Vec<Held> = {
+            let mut state = self.state.lock();
+            state.held.extract_if(.., |_, held| held.call == *call).map(|(_, held)| held).collect()
+        };
+        give_back(unseen, JobOutcome::Release).await;
+    }
+
+    /// Returns the unfinished tasks.
     pub async fn leave(&self) {
-        let Some(jobs) = self.jobs.get() else { return };
-        let State { held, leased, .. } = std::mem::take(&mut *self.state());
-        let (shown, unseen) = leased.into_values().partition(|job| held.contains_key(&job.message.sequence.0));
-        jobs.settle(unseen, JobOutcome::Release).await.ok();
-        jobs.settle(shown, JobOutcome::Retry).await.ok();
+        let held = std::mem::take(&mut self.state.lock().held);
+        give_back(held.into_values().collect(), JobOutcome::Retry).await;
     }
 }
 
-/// The outcome of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// Done.
-    Done,
-    /// Failed for good.
-    Failed,
-    /// To be delivered again.
-    Later,
+/// After a failure, the tasks are delivered again when their leases end.
+async fn give_back(held: Vec<Held>, outcome: JobOutcome) {
+    let Some(jobs) = held.first().map(|held| held.jobs.clone()) else { return };
+    drop(jobs.settle(held.into_iter().map(|held| held.job).collect(), outcome).await);
 }

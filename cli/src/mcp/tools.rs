@@ -1,179 +1,100 @@
 //! The tools: the actions of a model on the bus, with their descriptions.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use serde_json::{Map, Value, json};
-use unibus_client::{Message, Start, Unibus};
+use rmcp::ErrorData;
+use rmcp::model::{CallToolResult, ContentBlock, JsonObject, RequestId, Tool, ToolAnnotations};
+use serde_json::{Value, json};
+use unibus_client::e2e::Opened;
+use unibus_client::{JobOutcome, Message, Reader, Received, Start, Unibus, headers};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
+use super::arguments::{
+    AskArguments, DoneArguments, FilesArguments, HistoryArguments, InboxArguments, LIMIT_MAX, Outcome, RoomsArguments,
+    SendArguments, read, schema,
+};
 use super::files::Folder;
-use super::inbox::{Fate, Inbox, Question, Wanted};
-use super::letter::{MARK, fitting, show};
+use super::inbox::{Inbox, Taken};
+use super::letter::{MARK, fitting, shorten, show};
+use crate::args::McpArgs;
 use crate::envelope::{Envelope, Place};
 use crate::exit::{Failure, Result};
-use crate::parse;
+use crate::parse::{self, MessagePlace};
 use crate::random::random_word;
 use crate::rooms::room::Rooms;
 use crate::session::During;
-use crate::stored;
+use crate::{answers, stored};
 
-/// The longest wait for a message, in seconds.
-const WAIT_MAX: u64 = 600;
-/// Default wait of `ask`, in seconds.
-const ASK_WAIT: u64 = 60;
-/// Largest and default number of messages or rooms in an answer.
-const LIMIT_MAX: u64 = 100;
-const LIMIT: u64 = 20;
+/// Default wait of `ask`, in seconds. Hosts give a call up after a minute.
+const ASK_WAIT: u64 = 45;
+/// Default number of messages in an answer.
+const LIMIT: u32 = 20;
+/// Longest time that returning the unfinished tasks may delay the end of the program.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State that the tools share.
 pub struct Tools {
     bus: Unibus,
     rooms: Rooms,
+    reader: Reader,
     inbox: Inbox,
     folder: Folder,
     patience: Duration,
 }
 
 /// The tools as a host lists them.
-pub fn list() -> Value {
-    let text = |about: &str| json!({ "type": "string", "description": about });
-    let number =
-        |about: &str, max: u64| json!({ "type": "integer", "minimum": 0, "maximum": max, "description": about });
-    let to = text("Name of an agent (scout), or subject of a room (ops.alerts)");
-    let thread = text("Name of the conversation; omit it to start a new one");
-    let files = json!({ "type": "array", "items": { "type": "string" }, "description": "Ids of files that were sent \
-                                                                                        with the `files` tool" });
-    let tool = |name: &str, about: &str, reads: bool, properties: Value, required: &[&str]| {
-        json!({
-            "name": name,
-            "description": about,
-            "inputSchema": {
-                "type": "object", "properties": properties, "required": required, "additionalProperties": false,
-            },
-            "annotations": { "readOnlyHint": reads, "destructiveHint": false, "openWorldHint": true },
-        })
+pub fn list() -> Vec<Tool> {
+    let tool = |name: &'static str, schema: JsonObject, only_reads: bool, about: &'static str| {
+        let annotations = ToolAnnotations::new().read_only(only_reads).destructive(false).open_world(true);
+        Tool::new(name, about, schema).annotate(annotations)
     };
-    json!([
+    vec![
         tool(
             "send",
-            "Sends a message to an agent or into a room and returns once it is stored. Does not wait for an answer.",
+            schema::<SendArguments>(),
             false,
-            json!({
-                "to": to, "text": text("The message"), "thread": thread, "files": files,
-                "key": text("Idempotency key: a message repeated with the same key within a day is stored only once"),
-            }),
-            &["to", "text"],
+            "Sends a message to an agent or into a room and returns once it is stored. Does not wait for an answer.",
         ),
         tool(
             "ask",
-            "Sends a question to an agent and waits for the answer. An answer that comes too late arrives in `inbox`.",
+            schema::<AskArguments>(),
             false,
-            json!({
-                "to": to, "text": text("The question"), "thread": thread, "files": files,
-                "wait_seconds": number("Seconds to wait; default 60", WAIT_MAX),
-            }),
-            &["to", "text"],
+            "Sends a question to an agent and waits for the answer. An answer that comes too late arrives in `inbox`.",
         ),
         tool(
             "inbox",
-            "Returns your next messages: tasks, questions, late answers. Each stays assigned to you until you call \
-             `done` for it.",
+            schema::<InboxArguments>(),
             false,
-            json!({
-                "wait_seconds": number("Seconds to wait if there is no message; default 0", WAIT_MAX),
-                "limit": number("Maximum number of messages; default 20", LIMIT_MAX),
-            }),
-            &[],
+            "Returns your next messages: tasks, questions, late answers, and messages of the rooms that you are a member \
+             of. Each stays assigned to you until you call `done` for it. `unfinished` has the ids of earlier ones that \
+             still are.",
         ),
         tool(
             "done",
-            "Reports the result of a message in your inbox. With `reply` its sender gets an answer first.",
+            schema::<DoneArguments>(),
             false,
-            json!({
-                "id": text("The message's id, as `inbox` shows it"),
-                "reply": text("The answer to its sender"),
-                "files": files,
-                "outcome": {
-                    "type": "string", "enum": ["done", "failed", "later"],
-                    "description": "done (default); failed: nobody should try again; later: it is delivered again",
-                },
-            }),
-            &["id"],
+            "Reports the result of a message in your inbox. With `reply` or `files` its sender gets an answer first. The \
+             answer to a message of a shared room goes into that room.",
         ),
         tool(
             "history",
-            "Reads messages of a room without consuming them: the newest ones, or starting at an id.",
+            schema::<HistoryArguments>(),
             true,
-            json!({
-                "room": text("Subject of the room; not needed with `id`"),
-                "id": text("Begin with this message"),
-                "offset": number("With `id`: show its text from this character on", u64::from(u32::MAX)),
-                "limit": number("Maximum number of messages; default 20", LIMIT_MAX),
-            }),
-            &[],
+            "Reads messages of a room without consuming them: the newest ones, or starting at an id.",
         ),
         tool(
             "files",
-            "Transfers files. Without arguments: lists those in your directory. With `send`: stores one in a room. With `fetch`: \
-             writes one from a room into your directory.",
+            schema::<FilesArguments>(),
             false,
-            json!({
-                "send": text("Name of a file in your directory"),
-                "room": text("With `send`: subject of the room that gets it"),
-                "fetch": text("Id of a file, as messages show it"),
-                "name": text("With `fetch`: the name to give it"),
-            }),
-            &[],
+            "Transfers files. Without arguments: lists those in your directory. With `send`: stores one in a room. With \
+             `fetch`: writes one from a room into your directory.",
         ),
-        tool(
-            "rooms",
-            "Lists rooms that you may read.",
-            true,
-            json!({ "filter": text("Subject filter such as ops.>: * matches one word, a final > the rest") }),
-            &[],
-        ),
-    ])
-}
-
-/// The arguments of a call.
-struct Arguments(Map<String, Value>);
-
-impl Arguments {
-    fn text(&self, name: &str) -> Result<Option<&str>> {
-        match self.0.get(name) {
-            None | Some(Value::Null) => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(Failure::usage(format!("{name}: expected a string"))
-                .remedy("call the tool again with a corrected argument")),
-        }
-    }
-
-    fn required(&self, name: &str) -> Result<&str> {
-        let missing =
-            || Failure::usage(format!("{name}: it is missing")).remedy("call the tool again with this argument");
-        self.text(name)?.ok_or_else(missing)
-    }
-
-    fn number(&self, name: &str, default: u64, max: u64) -> Result<u64> {
-        match self.0.get(name) {
-            None | Some(Value::Null) => Ok(default),
-            Some(value) => value.as_u64().filter(|number| *number <= max).ok_or_else(|| {
-                Failure::usage(format!("{name}: found {value}, expected 0 to {max}"))
-                    .remedy("call the tool again with a corrected argument")
-            }),
-        }
-    }
-
-    fn files(&self) -> Result<Vec<String>> {
-        let Some(files) = self.0.get("files").filter(|files| !files.is_null()) else { return Ok(Vec::new()) };
-        let texts = files.as_array().map(|files| files.iter().map(|file| file.as_str().map(str::to_owned)).collect());
-        let wrong =
-            || Failure::usage("files: expected a list of ids").remedy("call the tool again with a corrected argument");
-        texts.flatten().ok_or_else(wrong)
-    }
+        tool("rooms", schema::<RoomsArguments>(), true, "Lists rooms that you may read or write to."),
+    ]
 }
 
 /// The result of a call, and whether others have written it.
@@ -186,214 +107,285 @@ fn own(value: Value) -> Result<Found> {
     Ok(Found { value, is_foreign: false })
 }
 
+impl Found {
+    /// Hosts show the model either the content or the structured content, so both have the mark.
+    fn into_result(mut self) -> CallToolResult {
+        let mut content = Vec::new();
+        if self.is_foreign {
+            self.value["notice"] = MARK.into();
+            content.push(ContentBlock::text(MARK));
+        }
+        content.push(ContentBlock::text(self.value.to_string()));
+        let mut result = CallToolResult::success(content);
+        result.structured_content = Some(self.value);
+        result
+    }
+}
+
 impl Tools {
     /// Creates the tools for the user of the bus.
-    pub fn new(bus: Unibus, files: Option<PathBuf>, patience: Duration) -> Self {
-        let rooms = Rooms::new(bus.clone(), patience);
-        let inbox = Inbox::new(bus.clone());
-        Self { bus, rooms, inbox, folder: Folder::new(files), patience }
+    pub fn new(bus: Unibus, args: &McpArgs, patience: Duration) -> Self {
+        Self {
+            rooms: Rooms::new(bus.clone(), patience),
+            reader: bus.reader(),
+            inbox: Inbox::new(bus.clone(), args.inbox_only),
+            folder: Folder::new(args.files.clone()),
+            bus,
+            patience,
+        }
     }
 
     /// Returns unfinished messages.
     pub async fn leave(&self) {
-        drop(tokio::time::timeout(self.patience.min(Duration::from_secs(5)), self.inbox.leave()).await);
+        drop(tokio::time::timeout(self.patience.min(LEAVE_TIMEOUT), self.inbox.leave()).await);
+    }
+
+    /// Returns the messages that a cancelled call has taken.
+    pub async fn take_back(&self, call: &RequestId) {
+        self.inbox.take_back(call).await;
     }
 
     /// Calls a tool. The error is for an unknown name; other failures are results that the model reads.
-    pub async fn call(&self, params: &Value) -> std::result::Result<Value, String> {
-        let name = params["name"].as_str().unwrap_or_default();
-        let known = list();
-        let tool = known.as_array().into_iter().flatten().find(|tool| tool["name"] == name);
-        let tool =
-            tool.ok_or_else(|| format!("found the tool {:?}, expected one of the tools in tools/list", shorten(name)))?;
-        let arguments = params["arguments"].as_object().cloned().unwrap_or_default();
-        let called = match arguments.keys().find(|key| tool["inputSchema"]["properties"].get(key).is_none()) {
-            Some(key) => {
-                let message = format!("{name}: it takes no {:?}", shorten(key));
-                Err(Failure::usage(message).remedy("call it again with the arguments that its description names"))
-            }
-            None => self.run(name, &Arguments(arguments)).await,
+    pub async fn call(
+        &self,
+        name: &str,
+        given: JsonObject,
+        call: &RequestId,
+    ) -> std::result::Result<CallToolResult, ErrorData> {
+        let called = async {
+            Ok(Some(match name {
+                "send" => self.send(read(name, given)?).await?,
+                "ask" => self.ask(read(name, given)?).await?,
+                "inbox" => self.read_inbox(read(name, given)?, call).await?,
+                "done" => self.finish(read(name, given)?).await?,
+                "history" => self.history(read(name, given)?).await?,
+                "files" => self.pass_files(read(name, given)?).await?,
+                "rooms" => self.list_rooms(read(name, given)?).await?,
+                _ => return Ok::<_, Failure>(None),
+            }))
         };
-        Ok(match called {
-            Ok(Found { value, is_foreign }) => {
-                let mut content = vec![json!({ "type": "text", "text": value.to_string() })];
-                if is_foreign {
-                    content.insert(0, json!({ "type": "text", "text": MARK }));
-                }
-                json!({ "content": content, "structuredContent": value, "isError": false, "resultType": "complete" })
+        match called.await {
+            Ok(Some(found)) => Ok(found.into_result()),
+            Ok(None) => {
+                let message = format!("found the tool {:?}, expected one of the tools in tools/list", shorten(name));
+                Err(ErrorData::invalid_params(message, None))
             }
-            Err(failure) => json!({
-                "content": [{ "type": "text", "text": failure.to_text() }],
-                "isError": true,
-                "resultType": "complete",
-            }),
-        })
-    }
-
-    async fn run(&self, name: &str, arguments: &Arguments) -> Result<Found> {
-        match name {
-            "send" => self.send(arguments).await,
-            "ask" => self.ask(arguments).await,
-            "inbox" => self.read_inbox(arguments).await,
-            "done" => self.finish(arguments).await,
-            "history" => self.history(arguments).await,
-            "files" => self.pass_files(arguments).await,
-            _ => self.list_rooms(arguments).await,
+            Err(failure) => Ok(CallToolResult::error(vec![ContentBlock::text(failure.to_text())])),
         }
     }
 
-    async fn send(&self, arguments: &Arguments) -> Result<Found> {
-        let to = recipient(arguments.required("to")?)?;
-        let envelope = self.envelope(arguments, "text")?;
-        let key = arguments.text("key")?.map(|key| format!("mcp/{key}"));
-        let sequence = self.publish(&to, &envelope, key).await?;
-        own(json!({ "id": format!("{to}/{sequence}"), "thread": envelope.thread }))
+    async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<Found> {
+        let to = recipient(&to)?;
+        // A repeated call must make the same message.
+        let thread_of_key = |key: &String| {
+            let hash = sha256(format!("{}\0{key}", self.bus.identity().handle).as_bytes());
+            hex::encode(&hash[..8])
+        };
+        let thread = thread.filter(|thread| !thread.is_empty()).or_else(|| key.as_ref().map(thread_of_key));
+        let envelope = self.envelope(text, thread, files);
+        let message = vec![envelope.to_message()];
+        let published = match key {
+            Some(key) => self.rooms.publish_once(&to, &format!("mcp/{key}"), message, None).await?,
+            None => self.rooms.get(&to).await?.publish(message, None).await?,
+        };
+        own(json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread }))
     }
 
-    async fn ask(&self, arguments: &Arguments) -> Result<Found> {
-        let to = recipient(arguments.required("to")?)?;
-        let envelope = self.envelope(arguments, "text")?;
-        let until = Instant::now() + Duration::from_secs(arguments.number("wait_seconds", ASK_WAIT, WAIT_MAX)?);
+    async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<Found> {
+        let until = Instant::now() + Duration::from_secs(wait_seconds.unwrap_or(ASK_WAIT));
+        let to = recipient(&to)?;
+        let envelope = self.envelope(text, thread, files);
         let thread = envelope.thread.clone().unwrap_or_default();
+        let is_followed = self.inbox.sources().current().await?.contains_key(&to);
+        let inbox = self.inbox.sources().inbox()?;
+        let head = self.bus.room(inbox.as_str()).await.during(format!("open the inbox {inbox}"))?.head;
+
         let _awaited = self.inbox.expect(&thread);
-        self.inbox.room()?;
-        self.publish(&to, &envelope, None).await?;
-        let Some(answer) = self.inbox.take(Wanted::Thread(&thread), until).await?.pop() else {
+        let published = self.rooms.get(&to).await?.publish(vec![envelope.to_message()], None).await?;
+        let mut starts = BTreeMap::from([(inbox.clone(), head + 1)]);
+        if is_followed {
+            starts.insert(to, published.first.sequence.0 + 1);
+        }
+        let Ok(answer) = tokio::time::timeout_at(until.into(), self.inbox.answer(&thread, &starts)).await else {
             return own(json!({ "answer": null, "thread": thread, "note": "no answer yet: it will arrive in inbox" }));
         };
-        if let Some(place) = answer["sequence"].as_u64() {
-            self.inbox.settle(place, Fate::Done).await?;
-        }
-        Ok(Found { value: json!({ "answer": show(&answer, 0) }), is_foreign: true })
+        let answer = answer.map_err(Failure::partly)?;
+        // If this fails, the answer comes again as a task, which is better than withholding it.
+        drop(self.inbox.finish_answer(&answer).await);
+        Ok(Found { value: json!({ "answer": show(&answer, None, 0) }), is_foreign: true })
     }
 
-    async fn read_inbox(&self, arguments: &Arguments) -> Result<Found> {
-        let until = Instant::now() + Duration::from_secs(arguments.number("wait_seconds", 0, WAIT_MAX)?);
-        let limit = arguments.number("limit", LIMIT, LIMIT_MAX)?.max(1) as usize;
-        let mut taken = self.inbox.take(Wanted::Next(limit), until).await?;
-        let mut shown: Vec<_> = taken.iter().map(|message| show(message, 0)).collect();
-        let fits = fitting(&shown);
-        shown.truncate(fits);
-        let more = taken.split_off(fits);
-        let has_more = !more.is_empty();
-        self.inbox.put_back(more);
-        for (shown, message) in shown.iter_mut().zip(&taken) {
-            if message["deliveries"].as_u64().is_some_and(|count| count > 1) {
-                shown["deliveries"] = message["deliveries"].clone();
-            }
+    fn envelope(&self, text: String, thread: Option<String>, files: Option<Vec<String>>) -> Envelope {
+        Envelope {
+            text,
+            thread: Some(thread.filter(|thread| !thread.is_empty()).unwrap_or_else(random_word)),
+            reply_to: self.inbox.sources().inbox().ok().cloned(),
+            files: files.unwrap_or_default(),
         }
-        Ok(Found { is_foreign: !shown.is_empty(), value: json!({ "messages": shown, "more": has_more }) })
     }
 
-    async fn finish(&self, arguments: &Arguments) -> Result<Found> {
-        let id = arguments.required("id")?;
-        let fate = match arguments.text("outcome")? {
-            None | Some("done") => Fate::Done,
-            Some("failed") => Fate::Failed,
-            Some("later") => Fate::Later,
-            Some(other) => {
-                let message = format!("outcome: found {:?}, expected done, failed or later", shorten(other));
-                return Err(Failure::usage(message).remedy("call the tool again with a corrected argument"));
-            }
-        };
-        let place = parse::message_place(id).map_err(Failure::usage)?;
-        if place.subject != *self.inbox.room()? {
-            return Err(
-                Failure::usage(format!("id: {id} is not a message in your inbox")).remedy("inbox shows their ids")
-            );
+    async fn read_inbox(&self, arguments: InboxArguments, call: &RequestId) -> Result<Found> {
+        let until = Instant::now() + Duration::from_secs(arguments.wait_seconds.unwrap_or(0));
+        let limit = arguments.limit.unwrap_or(LIMIT).max(1);
+        let Taken { shown, has_more } = self.inbox.take(limit, until, call).await?;
+        let is_foreign = !shown.is_empty();
+        let mut value = json!({ "messages": shown, "more": has_more });
+
+        // The host may have dropped the answer of an earlier call.
+        let mut unfinished = self.inbox.unfinished(call).await;
+        if !unfinished.is_empty() {
+            unfinished.truncate(LIMIT_MAX as usize);
+            value["unfinished"] = unfinished.into();
+            value["note"] = "the unfinished messages are still assigned to you: read one with history and its id, and \
+                             call done for it"
+                .into();
         }
+        let problems = self.inbox.sources().problems().await;
+        if !problems.is_empty() {
+            value["problems"] = problems.into();
+        }
+        Ok(Found { value, is_foreign })
+    }
+
+    async fn finish(&self, DoneArguments { id, reply, files, outcome }: DoneArguments) -> Result<Found> {
+        let place = parse::message_place(&id).map_err(Failure::usage)?;
+        let jobs = self.inbox.consumer_of(&place).await?;
+        let files = files.unwrap_or_default();
         let mut replied = Value::Null;
-        if arguments.text("reply")?.is_some() {
-            replied = self.reply(id, &place, arguments).await?;
+        if reply.is_some() || !files.is_empty() {
+            replied = self.reply(&place, reply.unwrap_or_default(), files).await?.into();
         }
-        self.inbox.settle(place.sequence, fate).await?;
+        let outcome = match outcome {
+            Outcome::Done => JobOutcome::Done,
+            Outcome::Failed => JobOutcome::DeadLetter,
+            Outcome::Later => JobOutcome::Retry,
+        };
+        self.inbox.settle(&jobs, &place, outcome).await?;
         own(json!({ "id": id, "replied": replied }))
     }
 
-    /// Answers a message once, even if it was delivered twice and answered in other words.
-    async fn reply(&self, id: &str, place: &parse::MessagePlace, arguments: &Arguments) -> Result<Value> {
-        let question = match self.inbox.question(place.sequence) {
-            Some(question) => question,
+    /// Answers a message once, even if it was delivered twice and answered in other words. Returns the answer's id.
+    async fn reply(&self, place: &MessagePlace, text: String, files: Vec<String>) -> Result<String> {
+        let id = format!("{}/{}", place.subject, place.sequence);
+        let task = match self.inbox.task(place) {
+            Some(task) => task,
             // The message was finished before, or another program has shown it.
             None => {
-                let found = stored::message(&self.bus, place, "reply").await?;
-                let message = found.into_message().during(format!("reply to {id}"))?;
-                Question::of(&String::from_utf8_lossy(&message.body), &message.user)
+                stored::message(&self.bus, place, "reply").await?.into_message().during(format!("reply to {id}"))?
             }
         };
-        let to = question.reply_to.ok_or_else(|| {
-            Failure::local(format!("reply to {id}: the message has no reply_to"))
-                .remedy("send it to an agent or a room by name")
-        })?;
-        let envelope = Envelope { thread: question.thread, ..self.envelope(arguments, "reply")? };
-        match self.publish(&to, &envelope, Some(format!("mcp/reply/{id}"))).await {
-            Ok(sequence) => Ok(format!("{to}/{sequence}").into()),
-            Err(failure) if failure.code == ErrorCode::IdReused.as_str() => Ok("it was answered before".into()),
-            Err(failure) => Err(failure),
+        let (to, message) = self.address(place, &task, Envelope { text, files, ..Envelope::default() }).await?;
+
+        // With the time, because a restore or a new room under the same subject uses sequences again.
+        let key = format!("mcp/reply/{id}/{}", task.time_ms);
+        match self.rooms.publish_once(&to, &key, vec![message], None).await {
+            Ok(published) if !published.first.duplicate => Ok(format!("{to}/{}", published.first.sequence.0)),
+            Err(failure) if failure.code != ErrorCode::IdReused.as_str() => Err(failure),
+            _ => Ok("it was answered before".into()),
         }
     }
 
-    fn envelope(&self, arguments: &Arguments, text: &str) -> Result<Envelope> {
-        let thread = arguments.text("thread")?.filter(|thread| !thread.is_empty()).map(str::to_owned);
-        Ok(Envelope {
-            text: arguments.required(text)?.to_owned(),
-            thread: Some(thread.unwrap_or_else(random_word)),
-            reply_to: self.inbox.room().ok().cloned(),
-            files: arguments.files()?,
-        })
-    }
+    /// The room that gets the answer to a task, and the answer in the form for that room.
+    async fn address(&self, place: &MessagePlace, task: &Received, answer: Envelope) -> Result<(Subject, Message)> {
+        let Envelope { thread, reply_to, .. } = Envelope::of(task);
+        let inbox = self.inbox.sources().inbox()?;
+        if place.subject != *inbox {
+            let message = Envelope { thread, ..answer }.to_readable_message();
+            let message =
+                message.header(headers::REPLY_TO, place.sequence.to_string()).header(headers::TO, &*task.user);
+            return Ok((place.subject.clone(), message));
+        }
 
-    async fn publish(&self, to: &Subject, envelope: &Envelope, key: Option<String>) -> Result<u64> {
-        let message = vec![Message::new(envelope.to_bytes())];
-        let published = match key {
-            Some(key) => self.rooms.publish_once(to, &key, message, None).await?,
-            None => self.rooms.get(to).await?.publish(message, None).await?,
+        let agent = self.bus.identity().handle.as_str();
+        let to = match reply_to {
+            Some(room) => room,
+            None => match self.inbox_of(&task.user).await? {
+                Some(room) => room,
+                None => answers::subject(agent, &task.user)?,
+            },
         };
-        Ok(published.first.sequence.0)
+        if answers::subject(agent, &task.user).is_ok_and(|room| room == to) {
+            answers::ensure(&self.bus, agent, &task.user).await?;
+            let thread = thread.or_else(|| Some(format!("{inbox}/{}", place.sequence)));
+            return Ok((to, Envelope { thread, ..answer }.to_readable_message()));
+        }
+        Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()))
     }
 
-    async fn history(&self, arguments: &Arguments) -> Result<Found> {
-        let limit = arguments.number("limit", LIMIT, LIMIT_MAX)?.max(1);
-        let offset = arguments.number("offset", 0, u64::from(u32::MAX))? as usize;
-        let (room, from) = match (arguments.text("id")?, arguments.text("room")?) {
+    /// The inbox of a user, if there is one.
+    async fn inbox_of(&self, user: &str) -> Result<Option<Subject>> {
+        let Ok(room) = Place::In.of(user) else { return Ok(None) };
+        match self.bus.room(room.as_str()).await {
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
+            found => found.during(format!("find the inbox of {user}")).map(|_| Some(room)),
+        }
+    }
+
+    async fn history(&self, HistoryArguments { room, id, offset, limit }: HistoryArguments) -> Result<Found> {
+        let limit = limit.unwrap_or(LIMIT).max(1);
+        let (room, from) = match (id, room) {
             (Some(id), _) => {
-                let place = parse::message_place(id).map_err(Failure::usage)?;
-                (self.rooms.get(&place.subject).await?, place.sequence)
+                let place = parse::message_place(&id).map_err(Failure::usage)?;
+                (place.subject, Some(Sequence(place.sequence)))
             }
-            (None, Some(room)) => {
-                let room = self.rooms.get(&subject(room)?).await?;
-                let from = room.place_of_last(limit).await?;
-                (room, from)
-            }
+            (None, Some(room)) => (subject(&room)?, None),
             (None, None) => {
                 return Err(Failure::usage("found neither room nor id, expected one of them")
                     .remedy("call rooms to list the rooms"));
             }
         };
-        if !room.is_stored {
-            return Err(Failure::local(format!(
-                "history of {}: the room is ephemeral and stores no messages",
-                room.subject
-            )));
+        let step = format!("history of {room}");
+        if !self.rooms.get(&room).await?.is_stored {
+            return Err(Failure::local(format!("{step}: the room is ephemeral and stores no messages")));
         }
-        let page = room.history(Start::Sequence(Sequence(from)), limit as usize).await?;
-        let messages = page.entries.iter().filter_map(|entry| serde_json::from_slice::<Value>(entry.json()).ok());
-        let mut shown: Vec<_> =
-            messages.enumerate().map(|(at, message)| show(&message, if at == 0 { offset } else { 0 })).collect();
-        shown.truncate(fitting(&shown));
-        Ok(Found { is_foreign: !shown.is_empty(), value: json!({ "messages": shown }) })
+        let first = match from {
+            Some(from) => Some(from),
+            None => self.bus.client().first_of_last(&room, limit.into()).await.during(&step)?,
+        };
+
+        let mut start = first.map_or(Start::Earliest, Start::Sequence);
+        let mut offset = from.and(offset).unwrap_or(0) as usize;
+        let mut shown = Vec::new();
+        // A page ends early if its messages are large.
+        while shown.len() < limit as usize && (from.is_none() || fitting(&shown) == shown.len()) {
+            let page = self.reader.read(room.as_str(), start, limit as usize - shown.len()).await.during(&step)?;
+            if page.messages.is_empty() {
+                break;
+            }
+            for Opened { message, refusal, .. } in &page.messages {
+                shown.push(show(message, *refusal, std::mem::take(&mut offset)));
+            }
+            start = Start::Sequence(page.next);
+        }
+
+        let omitted: Vec<Value> = match from {
+            Some(_) => shown.split_off(fitting(&shown)),
+            None => {
+                let older = shown.len() - fitting(shown.iter().rev());
+                shown.drain(..older).collect()
+            }
+        };
+        let is_foreign = !shown.is_empty();
+        let mut value = json!({ "messages": shown });
+        if let Some(first) = omitted.first() {
+            let which = if from.is_some() { "later" } else { "earlier" };
+            let rest = format!("{which} messages did not fit: call history with this id to read them");
+            value["omitted"] = json!({ "id": first["id"], "rest": rest });
+        }
+        Ok(Found { value, is_foreign })
     }
 
-    async fn pass_files(&self, arguments: &Arguments) -> Result<Found> {
-        match (arguments.text("send")?, arguments.text("fetch")?) {
+    async fn pass_files(&self, FilesArguments { send, room, fetch, name }: FilesArguments) -> Result<Found> {
+        match (send, fetch) {
             (None, None) => own(self.folder.list()?),
             (Some(name), None) => {
-                let room = subject(arguments.required("room")?)?;
-                let file = self.folder.send(&self.bus, &room, name).await?;
+                let missing = || Failure::usage("room: it is missing").remedy("call the tool again with this argument");
+                let room = subject(&room.ok_or_else(missing)?)?;
+                let file = self.folder.send(&self.bus, &room, &name).await?;
                 own(json!({ "id": format!("{room}/{}", file.sequence) }))
             }
             (None, Some(id)) => {
-                let place = parse::message_place(id).map_err(Failure::usage)?;
+                let place = parse::message_place(&id).map_err(Failure::usage)?;
                 let found = stored::message(&self.bus, &place, "fetch a file").await?;
                 let none = || {
                     Failure::local(format!("fetch a file: message {id} does not contain a file"))
@@ -401,7 +393,7 @@ impl Tools {
                 };
                 let message = found.into_message().during("fetch a file")?;
                 let file = self.bus.file_of(&message).during("fetch a file")?.ok_or_else(none)?;
-                let name = arguments.text("name")?.unwrap_or(file.name()).to_owned();
+                let name = name.unwrap_or_else(|| file.name().to_owned());
                 own(self.folder.fetch(&place.subject, file, &name).await?)
             }
             (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch, expected only one of them")
@@ -409,21 +401,16 @@ impl Tools {
         }
     }
 
-    async fn list_rooms(&self, arguments: &Arguments) -> Result<Found> {
-        let filter = arguments.text("filter")?.map(str::parse::<SubjectFilter>).transpose();
+    async fn list_rooms(&self, arguments: RoomsArguments) -> Result<Found> {
+        let filter = arguments.filter.as_deref().map(str::parse::<SubjectFilter>).transpose();
         let filter = filter.map_err(|error| Failure::usage(error.to_string()))?;
-        let (rooms, next) =
-            self.bus.list_rooms_page(filter.as_ref(), LIMIT_MAX as u32, "").await.during("list rooms")?;
+        let (rooms, next) = self.bus.list_rooms_page(filter.as_ref(), LIMIT_MAX, "").await.during("list rooms")?;
         let describe = |room: &unibus_proto::v1::Room| {
             let policy = room.policy.unwrap_or_default();
             json!({ "room": room.subject, "last": room.head, "encrypted": policy.encrypt, "stored": policy.persist })
         };
         own(json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }))
     }
-}
-
-fn shorten(text: &str) -> String {
-    text.chars().take(60).collect()
 }
 
 fn subject(text: &str) -> Result<Subject> {
@@ -440,18 +427,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_tool_is_described_and_its_needs_are_among_its_arguments() {
+    fn every_argument_has_a_description_and_one_plain_type() {
         let tools = list();
-        let names: Vec<_> = tools.as_array().unwrap().iter().map(|tool| tool["name"].as_str().unwrap()).collect();
+        let names: Vec<&str> = tools.iter().map(|tool| &*tool.name).collect();
         assert_eq!(names, ["send", "ask", "inbox", "done", "history", "files", "rooms"]);
-        for tool in tools.as_array().unwrap() {
-            assert!(tool["description"].as_str().unwrap().len() > 20);
-            let schema = &tool["inputSchema"];
-            for needed in schema["required"].as_array().unwrap() {
-                assert!(schema["properties"].get(needed.as_str().unwrap()).is_some(), "{tool}");
-            }
-            for (name, about) in schema["properties"].as_object().unwrap() {
-                assert!(about["description"].is_string(), "{name}");
+        for tool in &tools {
+            assert_eq!(tool.input_schema["additionalProperties"], false);
+            for (name, about) in tool.input_schema["properties"].as_object().unwrap() {
+                assert!(about["description"].is_string() && about["type"].is_string(), "{name}: {about}");
+                assert!(about.get("format").is_none(), "{name}: {about}");
+                assert_eq!(about["type"] == "integer", about["maximum"].is_number(), "{name}: {about}");
             }
         }
     }

@@ -18,15 +18,21 @@ struct Host {
 impl Host {
     fn start(node: &Node, agent: &str) -> Self {
         let mut command = node.command("unibusctl");
+        // No key store outlives the program, as in a container without a disk.
+        command.env("UNIBUS_KEY_STORE", "memory");
         command.args(["--profile", agent, "mcp", "--files", "shared"]).stdin(Stdio::piped()).stderr(Stdio::inherit());
         let mut process = command.spawn().unwrap();
         let (input, output) = (process.stdin.take(), BufReader::new(process.stdout.take().unwrap()));
         Self { process, input, output, last: 0 }
     }
 
+    fn write(&mut self, line: &str) {
+        self.input.as_mut().unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
+    }
+
     /// Writes a line and reads the answer.
     fn say(&mut self, line: &str) -> Value {
-        self.input.as_mut().unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
+        self.write(line);
         let mut answer = String::new();
         self.output.read_line(&mut answer).unwrap();
         serde_json::from_str(&answer).unwrap_or_else(|error| panic!("{line}: {error}: {answer}"))
@@ -46,6 +52,11 @@ impl Host {
         let result = self.call(tool, arguments);
         assert_eq!(result["isError"], false, "{tool}: {result}");
         result["structuredContent"].clone()
+    }
+
+    /// Waits for the next task.
+    fn next(&mut self) -> Value {
+        self.ok("inbox", json!({ "wait_seconds": 60, "limit": 1 }))["messages"][0].clone()
     }
 
     /// The host closes standard input, and the program ends.
@@ -70,14 +81,10 @@ fn agents_hand_work_to_each_other() {
     let (mut scout, mut miner) = (Host::start(&node, "scout"), Host::start(&node, "miner"));
     let file = scout.ok("files", json!({ "send": "map.txt", "room": "agent.scout.out" }))["id"].clone();
     let sent = scout.ok("send", json!({ "to": "miner", "text": "dig", "files": [file], "key": "k" }));
-    assert_eq!(
-        scout
-            .ok("send", json!({ "to": "miner", "text": "dig", "files": [file], "key": "k", "thread": sent["thread"] }))
-            ["id"],
-        sent["id"]
-    );
+    assert_eq!(scout.ok("send", json!({ "to": "miner", "text": "dig", "files": [file], "key": "k" })), sent);
     let result = miner.call("inbox", json!({ "wait_seconds": 30 }));
     assert!(result["content"][0]["text"].as_str().unwrap().contains("written by others"), "{result}");
+    assert!(result["structuredContent"]["notice"].as_str().unwrap().contains("written by others"), "{result}");
     let task = result["structuredContent"]["messages"][0].clone();
     assert_eq!((&task["text"], &task["from"], &task["files"][0]), (&"dig".into(), &"scout".into(), &file));
     assert!(node.ok("agent list").contains("miner\talive\t"));
@@ -103,9 +110,156 @@ fn agents_hand_work_to_each_other() {
         let answer = scout.ok("ask", json!({ "to": "miner", "text": "how deep?", "wait_seconds": 60 }));
         assert_eq!(answer["answer"]["text"], "42", "{answer}");
     });
+    assert_eq!(scout.ok("inbox", json!({}))["messages"], json!([]), "the answer does not come again as a task");
     let late = scout.ok("ask", json!({ "to": "miner", "text": "and now?", "wait_seconds": 1 }));
     assert!(late["answer"].is_null() && late["thread"].is_string(), "{late}");
     miner.end();
+    scout.end();
+}
+
+/// Adds a user with a profile of the same name.
+fn add_person(node: &Node, name: &str) {
+    let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
+    node.ok(&format!("identity new {name} && u user add {name} --key {name}.pub"));
+    let address = &profile["nodes"][0];
+    node.ok(&format!("profile add {name} --identity {name}.identity --ca plan/n1/client-ca.crt --node {address}"));
+}
+
+#[test]
+fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("--profile ann whoami && u agent new scout");
+    add_person(&node, "bob");
+    let info: Value = serde_json::from_str(&node.ok("room info agent.scout.in --json")).unwrap();
+    assert_eq!((&info["policy"]["encrypt"], &info["guests"]), (&true.into(), &true.into()));
+
+    // The tasks are sent before the agent has ever run, and the agent's trust file pins only Ann.
+    node.ok("--profile ann pub agent.scout.in 'from ann' && u --profile bob pub agent.scout.in 'from bob'");
+    let mut scout = Host::start(&node, "scout");
+    let (first, second) = (scout.next(), scout.next());
+    assert_eq!((&first["text"], &first["from_unverified"]), (&"from ann".into(), &Value::Null));
+    assert_eq!((&second["from"], &second["from_unverified"]), (&"bob".into(), &true.into()));
+    scout.ok("done", json!({ "id": second["id"], "reply": "for bob" }));
+
+    let read = |user: &str, room: &str| {
+        node.shell(&format!("u --profile {user} sub {room} --from earliest --until-end --raw"))
+    };
+    assert_eq!(read("bob", "agent.scout.to.bob").out, "for bob");
+    for (user, room) in [("ann", "agent.scout.to.bob"), ("bob", "agent.scout.in")] {
+        assert!(read(user, room).err.contains("ROOM_NOT_FOUND"), "{user} in {room}");
+    }
+    assert!(node.ok("--profile bob agent list").contains("scout\talive\t"));
+    node.ok("--profile bob device add --out phone.identity");
+
+    let asking = node.spawn(&["--profile", "ann", "agent", "ask", "scout", "how deep?"]);
+    let question = scout.next();
+    scout.ok("done", json!({ "id": question["id"], "reply": "42" }));
+    assert_eq!(asking.wait_with_output().unwrap().stdout, b"42\n");
+    scout.end();
+}
+
+#[test]
+fn a_plaintext_agent_is_named_as_such_and_stays_so() {
+    let node = Node::start();
+    for flag in ["--plaintext", ""] {
+        let said = node.shell(&format!("u agent new scout {flag}"));
+        assert!(said.code == Some(0) && said.err.contains("the nodes can read its tasks"), "{said:?}");
+    }
+    assert!(!node.ok("room list 'agent.>'").contains("encrypted"));
+
+    node.ok("pub agent.scout.in dig");
+    let mut scout = Host::start(&node, "scout");
+    assert_eq!(scout.next()["text"], "dig");
+    scout.end();
+}
+
+#[test]
+fn the_only_profile_stays_in_use() {
+    let node = Node::start();
+    let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
+    let [identity, ca] = ["identity_file", "ca_file"].map(|name| &profile[name]);
+    let add = format!("u profile add office --identity {identity} --ca {ca} --node {}", profile["nodes"][0]);
+
+    let said = node.shell(&format!("export XDG_CONFIG_HOME=$PWD/desk; {add} && u agent new scout && u user list"));
+
+    assert_eq!(said.code, Some(0), "{said:?}");
+}
+
+#[test]
+fn agents_take_the_tasks_of_their_rooms_and_answer_there() {
+    let node = Node::start();
+    node.ok("agent new scout && u agent new miner && u room create team.chat && u pub team.chat before");
+    let mut scout = Host::start(&node, "scout");
+    assert_eq!(scout.ok("inbox", json!({}))["messages"], json!([]));
+    node.ok("room member add team.chat scout && u room member add team.chat miner");
+    node.ok("pub team.chat 'how are the disks?' --header unibus-thread:disks");
+
+    let task = scout.next();
+    assert_eq!((&task["id"], &task["thread"]), (&"team.chat/4".into(), &"disks".into()));
+    scout.ok("done", json!({ "id": task["id"], "reply": "all fine" }));
+    let chat =
+        node.shell("printf '/react 5 +1\\n/reply 5 thanks\\n' | u chat team.chat --thread disks | cut -d' ' -f4,6-");
+    assert_eq!(
+        chat.out,
+        "#4 how are the disks?\n#5 replies to #4: all fine\n#6 reacts to #5: +1\n#7 replies to #5: thanks\n"
+    );
+
+    // An agent's own answer, another's answer and the reaction are no tasks.
+    assert_eq!(scout.next()["answers"], "team.chat/5");
+    let mut miner = Host::start(&node, "miner");
+    let tasks = miner.ok("inbox", json!({}));
+    let ids: Vec<_> = tasks["messages"].as_array().unwrap().iter().map(|task| &task["id"]).collect();
+    assert_eq!(ids, ["team.chat/4", "team.chat/7"]);
+
+    node.ok("room member remove team.chat scout && u pub agent.scout.in alone");
+    assert_eq!(scout.next()["text"], "alone");
+    scout.end();
+    miner.end();
+}
+
+#[test]
+fn no_task_is_hoarded_or_hidden() {
+    let node = Node::start();
+    node.ok("agent new scout && for task in one two three; do u pub agent.scout.in $task; done");
+    let (mut first, mut second) = (Host::start(&node, "scout"), Host::start(&node, "scout"));
+
+    let taken = first.ok("inbox", json!({ "limit": "1" }));
+    assert_eq!((&taken["messages"][0]["text"], &taken["more"]), (&"one".into(), &true.into()));
+    assert!(first.ok("ask", json!({ "to": "agent.scout.out", "text": "?", "wait_seconds": 1.0 }))["answer"].is_null());
+    let rest = second.ok("inbox", json!({}));
+    assert_eq!((rest["messages"].as_array().unwrap().len(), &rest["more"]), (2, &false.into()));
+
+    // The host may have dropped the first answer.
+    assert_eq!(first.ok("inbox", json!({}))["unfinished"], json!([taken["messages"][0]["id"]]));
+
+    // A cancellation crosses the answer.
+    let cancel =
+        json!({ "jsonrpc": "2.0", "method": "notifications/cancelled", "params": { "requestId": second.last } });
+    second.write(&cancel.to_string());
+    let again = first.next();
+    assert_eq!((&again["text"], &again["deliveries"]), (&"two".into(), &Value::Null));
+    first.end();
+    second.end();
+}
+
+#[test]
+fn history_keeps_the_newest_messages_and_names_the_others() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    let mut scout = Host::start(&node, "scout");
+    let send = |_| scout.ok("send", json!({ "to": "scout", "text": "x".repeat(9_000) }))["id"].clone();
+    let ids: Vec<Value> = (0..6).map(send).collect();
+
+    let newest = scout.ok("history", json!({ "room": "agent.scout.in" }));
+    assert_eq!((&newest["messages"][3]["id"], &newest["omitted"]["id"]), (&ids[5], &ids[0]));
+    let oldest = scout.ok("history", json!({ "id": ids[0] }));
+    assert_eq!((&oldest["messages"][0]["id"], &oldest["omitted"]["id"]), (&ids[0], &ids[4]));
+
+    // Files alone are an answer too.
+    let task = scout.next();
+    let replied = scout.ok("done", json!({ "id": task["id"], "files": ["ops.files/42"] }))["replied"].clone();
+    assert_eq!(scout.ok("history", json!({ "id": replied }))["messages"][0]["files"], json!(["ops.files/42"]));
     scout.end();
 }
 
@@ -115,12 +269,17 @@ fn a_host_that_errs_is_told_and_served_on() {
     node.ok("agent new scout");
     let mut host = Host::start(&node, "scout");
     let code = |answer: Value| answer["error"]["code"].as_i64();
-    assert_eq!(code(host.say("{")), Some(-32_700));
+    // A line without an id cannot be answered.
+    host.write("{");
     assert_eq!(code(host.say("[]")), Some(-32_600));
     assert_eq!(code(host.say(r#"{"jsonrpc":"2.0","id":1,"method":"resources/list"}"#)), Some(-32_601));
+    let meta = json!({ "io.modelcontextprotocol/protocolVersion": "2099-01-01" });
+    let future = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list", "params": { "_meta": meta } });
+    assert_eq!(code(host.say(&future.to_string())), Some(-32_022));
     let unknown = r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"rm"}}"#;
     assert_eq!(code(host.say(unknown)), Some(-32_602));
-    assert_eq!(code(host.say(&"x".repeat(5 << 20))), Some(-32_600));
+    let long = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"ping","params":{{"x":"{}"}}}}"#, "x".repeat(5 << 20));
+    assert_eq!(code(host.say(&long)), Some(-32_600));
     for (tool, arguments, words) in [
         ("send", json!({ "to": "miner" }), "text: it is missing"),
         ("send", json!({ "to": "miner", "text": "x" }), "ROOM_NOT_FOUND"),

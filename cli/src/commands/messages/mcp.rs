@@ -7,5 +7,5 @@ use crate::output::Output;
 
 /// Runs `mcp`.
 pub async fn run(args: &McpArgs, global: &Global, out: Output) -> Result<()> {
-    mcp::serve(args.files.clone(), global, out).await
+    mcp::serve(args, global, out).await
 }

@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod blob;
+pub mod chat;
 pub mod consume;
 pub mod consumer;
 pub mod explain;

@@ -1,15 +1,18 @@
 //! `agent`.
 
+mod ask;
+mod rooms;
+
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
-use unibus_client::{Client, ErrorCode, Start};
+use unibus_client::{Client, ProfileChoice, Start, Unibus};
 use unibus_proto::files::{FileError, Identity, Profile, trust_path};
 use unibus_proto::id::Handle;
-use unibus_proto::principal::Principal;
-use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{ConsumerSettings, DeviceKind, Right, RoomPolicy, UserRole, delivery};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{ConsumerSettings, DeviceKind, UserRole, delivery};
 
 use crate::args::{AgentCommand, Global};
 use crate::commands::people::identity::{fill, refused};
@@ -18,51 +21,45 @@ use crate::envelope::{INBOX, Place};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
 use crate::profile::{Store, absolute};
-use crate::session::{During, Session};
+use crate::session::{During, Session, bus};
 use crate::time::{now_ms, rfc3339};
+use rooms::filter;
 
-/// An agent that is not found within this time is away.
-const LOOK: Duration = Duration::from_secs(3);
+/// An agent that is not found within this time is away. The first look stores a keyring, which takes several round trips.
+const LOOK: Duration = Duration::from_secs(10);
 
 /// Runs a command of `agent`.
 pub async fn run(command: &AgentCommand, global: &Global, out: Output) -> Result<()> {
     let session = Session::open(global, out)?;
     match command {
-        AgentCommand::New { name, out: dir } => new(&session, name, dir, out).await,
-        AgentCommand::List => list(&session.client, out).await,
+        AgentCommand::New { name, out: dir, plaintext } => new(&session, name, dir, *plaintext, out).await,
+        AgentCommand::Ask { name, task, wait } => {
+            Box::pin(ask::run(&bus(session.client)?, name, task, *wait, out)).await
+        }
+        AgentCommand::List => list(&bus(session.client)?, out).await,
     }
 }
 
-async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Result<()> {
-    let (client, step) = (&session.client, format!("make the agent {name}"));
-    let [inbox, outbox, live] = rooms(name).map_err(Failure::usage)?;
+async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out: Output) -> Result<()> {
+    let client = &session.client;
+    let step = format!("make the agent {name}");
+    let inbox = Place::In.of_user(name).map_err(Failure::usage)?;
+    let outbox = Place::Out.of_user(name).map_err(Failure::usage)?;
     let path = dir.join(format!("{name}.identity"));
     let profiles = Store::of_user()?;
     let identity = identity(name, &client.identity().handle, &path)?;
     client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?;
-    for (room, persist) in [(&inbox, true), (&outbox, true), (&live, false)] {
-        let policy = RoomPolicy { persist, ..RoomPolicy::default() };
-        match client.create_room(room, policy).await {
-            // An earlier run has created it.
-            Err(error) if error.code == ErrorCode::AlreadyExists => {}
-            made => drop(made.during(&step)?),
-        }
-    }
-    let own = filter(&format!("agent.{name}.*"));
-    let grants = [
-        (Principal::User(name.clone()), own, &[Right::Publish, Right::Subscribe][..]),
-        (Principal::Role(UserRole::Member), filter("agent.*.in"), &[Right::Publish]),
-        (Principal::Role(UserRole::Member), filter("agent.*.out"), &[Right::Subscribe]),
-        (Principal::Role(UserRole::Member), filter("agent.*.live"), &[Right::Publish]),
-    ];
-    for (to, filter, rights) in grants {
-        client.add_grant(&to, &filter, rights).await.during(&step)?;
-    }
+    let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, name, plaintext, &step)).await?;
+
     let agent = client.as_user(identity);
     let consumer = INBOX.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
     let profile = Profile::new(absolute(&path)?, ca_file(session, &path)?, session.credentials.nodes().into());
+    // A profile that is in use because it is the only one would no longer be.
+    if let Some((only, ProfileChoice::Only)) = profiles.choose_name(None)? {
+        profiles.set_current(&only)?;
+    }
     profiles.save(name.as_str(), &profile)?;
     let trust_file = match trust_path(&path) {
         // An earlier run has written it.
@@ -78,10 +75,17 @@ async fn new(session: &Session, name: &Handle, dir: &Path, out: Output) -> Resul
             "profile": name.as_str(),
             "inbox": inbox.as_str(),
             "outbox": outbox.as_str(),
+            "encrypted": is_encrypted,
             "mcp": { "command": "unibusctl", "args": ["--profile", name.as_str(), "mcp"] },
         })
     };
     out.either("agent", value, || format!("{name}\t{inbox}\t{outbox}"))?;
+    out.hint(match (is_encrypted, plaintext) {
+        (true, false) => "the agent's rooms are encrypted; every user may send it tasks",
+        (true, true) => "note: the agent's rooms exist already, and stay encrypted",
+        (false, true) => "note: the agent's rooms are plaintext, so the nodes can read its tasks",
+        (false, false) => "note: the agent's rooms exist already and stay plaintext, so the nodes can read its tasks",
+    });
     out.hint(format!(
         "the agent's identity file is {file} (secret, mode 0600), and its profile is {name}\nnext: add this to the \
          configuration of the agent's MCP client: {{\"mcpServers\": {{\"unibus\": {{\"command\": \"unibusctl\", \
@@ -102,15 +106,6 @@ fn ca_file(session: &Session, identity: &Path) -> Result<PathBuf> {
     absolute(&path)
 }
 
-fn rooms(name: &Handle) -> std::result::Result<[Subject; 3], String> {
-    let [inbox, outbox, live] = Place::ALL.map(|place| place.of_user(name));
-    Ok([inbox?, outbox?, live?])
-}
-
-fn filter(text: &str) -> SubjectFilter {
-    text.parse().expect("a filter")
-}
-
 /// The agent's identity: a new one, or that of an earlier run.
 fn identity(name: &Handle, owner: &Handle, path: &Path) -> Result<Identity> {
     let mut identity = Identity::generate(name.clone(), DeviceKind::Agent, now_ms(), fill);
@@ -125,17 +120,21 @@ fn identity(name: &Handle, owner: &Handle, path: &Path) -> Result<Identity> {
     }
 }
 
-async fn list(client: &Client, out: Output) -> Result<()> {
-    let step = "list the agents";
-    let rooms = client.list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
-    let names = rooms.iter().filter_map(|room| {
-        let name = room.subject.strip_prefix("agent.")?.strip_suffix(".out")?;
-        Some((name.to_owned(), room))
-    });
-    let found = names.map(async |(name, room)| {
-        let told_ms = last_ms(client, room).await;
-        let is_there = is_there(client, &name).await;
-        (name, is_there, told_ms)
+async fn list(bus: &Unibus, out: Output) -> Result<()> {
+    let rooms = bus.client().list_rooms(Some(&filter("agent.*.*"))).await.during("list the agents")?;
+    // A user who may not read an agent's announcements can still see whether it runs.
+    let names: BTreeSet<&str> = rooms
+        .iter()
+        .filter_map(|room| room.subject.strip_prefix("agent.")?.split_once('.'))
+        .filter(|(_, place)| [Place::Out.as_str(), Place::Live.as_str()].contains(place))
+        .map(|(name, _)| name)
+        .collect();
+    let found = names.into_iter().map(async |name| {
+        let told_ms = match rooms.iter().find(|room| room.subject == format!("agent.{name}.out")) {
+            Some(room) => last_ms(bus.client(), room).await,
+            None => None,
+        };
+        (name.to_owned(), is_there(bus, name).await, told_ms)
     });
     let found = futures::future::join_all(found).await;
     if out.json {
@@ -156,10 +155,10 @@ async fn list(client: &Client, out: Output) -> Result<()> {
 }
 
 /// Returns whether a program listens as the agent: a message to its ephemeral room reaches a node with subscribers.
-async fn is_there(client: &Client, name: &str) -> bool {
+async fn is_there(bus: &Unibus, name: &str) -> bool {
     let Ok(room) = Place::Live.of(name) else { return false };
     let look = async {
-        let publisher = client.publisher(&room).patience(LOOK).open().await?;
+        let publisher = bus.publisher_with(room.as_str(), |publisher| publisher.patience(LOOK)).await?;
         publisher.send("").await
     };
     matches!(tokio::time::timeout(LOOK, look).await, Ok(Ok(ack)) if ack.sent_to.is_some_and(|nodes| nodes > 0))

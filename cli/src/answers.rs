@@ -1,0 +1,63 @@
+//! The room in which a user without an inbox gets the answers of one agent: `agent.NAME.to.USER`. It is encrypted for
+//! these two, and whichever of them needs it first creates it.
+
+use std::time::Duration;
+
+use unibus_client::{ErrorCode, Unibus};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
+
+use crate::exit::{Failure, Result};
+use crate::session::During;
+
+/// Attempts to open a room that the other side is creating at the same time, and the pause between them.
+const ATTEMPTS_MAX: u32 = 10;
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// The subject of the room.
+pub fn subject(agent: &str, user: &str) -> Result<Subject> {
+    let subject = format!("agent.{agent}.to.{user}");
+    subject.parse().map_err(|error| Failure::local(format!("the answers of {agent} to {user} have no room: {error}")))
+}
+
+/// Returns the room, which is created if need be. The user of the bus is `agent` or `user`.
+pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
+    let subject = subject(agent, user)?;
+    let step = format!("open the room for answers, {subject}");
+    let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    let mut attempts = 1;
+    let room = loop {
+        match bus.room(subject.as_str()).await {
+            Err(error) if error.code == ErrorCode::RoomNotFound => {}
+            found => break found.during(&step)?,
+        }
+        match bus.client().create_room(&subject, policy).await {
+            Err(error) if error.code == ErrorCode::AlreadyExists && attempts < ATTEMPTS_MAX => attempts += 1,
+            made => break made.during(&step)?.room,
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+
+    // Any user may have created a room with this subject.
+    let members = bus.members(subject.as_str()).await.during(&step)?;
+    let stranger = members.iter().find(|member| member.user != agent && member.user != user);
+    let found = match stranger {
+        Some(stranger) => Some(format!("the member {}", stranger.user)),
+        None => room.policy.is_none_or(|policy| !policy.encrypt).then(|| "a plaintext room".to_owned()),
+    };
+    if let Some(found) = found {
+        let message = format!("{step}: found {found}, expected an encrypted room of {agent} and {user} alone");
+        return Err(Failure::local(message).remedy(format!("ask its admin to run: unibusctl room remove {subject}")));
+    }
+
+    for name in [agent, user] {
+        if members.iter().all(|member| member.user != name) {
+            match bus.add_member(subject.as_str(), name, RoomRole::Member).await {
+                // Another program has added the member meanwhile.
+                Err(error) if error.code == ErrorCode::AlreadyExists => {}
+                added => drop(added.during(&step)?),
+            }
+        }
+    }
+    Ok(room)
+}

@@ -1,0 +1,67 @@
+//! `agent ask`.
+
+use std::time::Duration;
+
+use serde_json::json;
+use unibus_client::{Messages, Received, Unibus};
+use unibus_proto::id::Handle;
+
+use crate::envelope::{Envelope, Place};
+use crate::exit::{Failure, Result};
+use crate::output::{Output, preview};
+use crate::random::random_word;
+use crate::session::{During, publisher_on};
+use crate::stop::interrupted;
+use crate::time::human;
+use crate::{answers, body};
+
+/// Gives an agent a task, and prints its answer.
+pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: Output) -> Result<()> {
+    let step = format!("ask {agent}");
+    let inbox = Place::In.of_user(agent).map_err(Failure::usage)?;
+    let text = String::from_utf8(body::read(task).await.map_err(|failure| failure.during(&step))?);
+    let text = text.map_err(|_| Failure::usage(format!("{step}: found binary data, expected text in UTF-8")))?;
+    let publisher = publisher_on(bus, &inbox, |publisher| publisher).await?;
+    let user = bus.identity().handle.as_str();
+    let room = answers::subject(agent.as_str(), user)?;
+    let start = answers::ensure(bus, agent.as_str(), user).await?.head + 1;
+
+    let thread = random_word();
+    let envelope = Envelope { text, thread: Some(thread.clone()), reply_to: Some(room.clone()), files: Vec::new() };
+    let sequence = publisher.send(envelope.to_message()).await.during(&step)?.sequence;
+    // The task is stored even if this fails, and the nodes then forget the producer later.
+    drop(publisher.release().await);
+
+    let later = |failure: Failure| failure.partly().remedy(format!("unibusctl sub {room} --from {start}"));
+    let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step).map_err(later)?;
+    let answer = tokio::select! {
+        answer = answer(&mut messages, agent, &thread) => answer.map_err(|failure| later(failure.during(&step)))?,
+        () = tokio::time::sleep(wait) => {
+            let message = format!("{step}: the task is stored as {inbox}/{sequence}, but no answer came within {}", human(wait));
+            return Err(later(Failure::local(message)));
+        }
+        () = interrupted() => return Err(later(Failure::interrupted())),
+    };
+
+    let Envelope { text, files, .. } = Envelope::of(&answer);
+    let value = || {
+        let id = format!("{room}/{}", answer.sequence);
+        json!({ "task": format!("{inbox}/{sequence}"), "answer": id, "thread": thread, "text": text, "files": files })
+    };
+    let escaped = || text.lines().map(|line| preview(line.as_bytes(), None)).collect::<Vec<_>>().join("\n");
+    out.either("agent_answer", value, || if out.out_tty { escaped() } else { text.clone() })?;
+    for file in &files {
+        out.hint(format!("the answer has a file: unibusctl blob get {}", preview(file.as_bytes(), None)));
+    }
+    Ok(())
+}
+
+async fn answer(messages: &mut Messages, agent: &Handle, thread: &str) -> Result<Received> {
+    while let Some(message) = messages.next().await {
+        let message = message.during("wait for the answer")?;
+        if &*message.user == agent.as_str() && Envelope::of(&message).thread.as_deref() == Some(thread) {
+            return Ok(message);
+        }
+    }
+    Err(Failure::local("wait for the answer: the subscription has ended"))
+}

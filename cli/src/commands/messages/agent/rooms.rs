@@ -1,0 +1,116 @@
+//! The rooms, members and grants of a new agent.
+
+use unibus_client::{ErrorCode, RoomSettings, Unibus};
+use unibus_proto::id::Handle;
+use unibus_proto::principal::Principal;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::{Right, Room, RoomPolicy, RoomRole, UserRole, UserStatus};
+
+use crate::envelope::Place;
+use crate::exit::{Failure, Result};
+use crate::session::During;
+
+/// Creates the rooms that an agent lacks, and lets it and other users in. Returns whether its inbox is encrypted: an
+/// inbox that exists stays as it is, and decides on the other rooms.
+pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &str) -> Result<bool> {
+    let mut encrypt = !wants_plaintext;
+    grant(bus, agent, step).await?;
+    for place in Place::ALL {
+        let subject = place.of_user(agent).map_err(Failure::usage)?;
+        let room = create(bus, agent, (place, &subject), encrypt, step).await?;
+        if place == Place::In {
+            encrypt = is_encrypted(&room);
+        }
+        if is_managed(&room) {
+            add(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
+        }
+    }
+    share_announcements(bus, agent, step).await?;
+    Ok(encrypt)
+}
+
+/// Creates a room, or returns the one that an earlier run has created.
+async fn create(bus: &Unibus, agent: &Handle, room: (Place, &Subject), encrypt: bool, step: &str) -> Result<Room> {
+    let (place, subject) = room;
+    match bus.room(subject.as_str()).await {
+        Err(error) if error.code == ErrorCode::RoomNotFound => {}
+        found => return found.during(step),
+    }
+
+    let share_history = encrypt && place == Place::Out;
+    let policy = RoomPolicy { encrypt, persist: place != Place::Live, share_history, ..RoomPolicy::default() };
+    let settings = match encrypt && place != Place::Out {
+        true => RoomSettings::new(policy).guests(true),
+        false => RoomSettings::new(policy),
+    };
+    match bus.client().create_room_with(subject, settings).await {
+        // Another admin has made the agent, and the caller has no right in this room.
+        Err(error) if error.code == ErrorCode::AlreadyExists && place != Place::In => Ok(Room::default()),
+        Err(error) if error.code == ErrorCode::VersionSkew && encrypt => Err(error).during(step).map_err(|failure| {
+            failure.remedy(format!(
+                "upgrade all nodes, or let them read its tasks: unibusctl agent new {agent} --plaintext"
+            ))
+        }),
+        made => Ok(made.during(step)?.room),
+    }
+}
+
+async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
+    let own = filter(&format!("agent.{agent}.*"));
+    let client = bus.client();
+    client.add_grant(&Principal::User(agent.clone()), &own, &[Right::Publish, Right::Subscribe]).await.during(step)?;
+    let grants = [
+        (UserRole::Member, "agent.*.in", Right::Publish),
+        (UserRole::Member, "agent.*.out", Right::Subscribe),
+        (UserRole::Member, "agent.*.live", Right::Publish),
+        (UserRole::Admin, "agent.*.in", Right::Publish),
+        (UserRole::Admin, "agent.*.live", Right::Publish),
+    ];
+    for (role, rooms, right) in grants {
+        client.add_grant(&Principal::Role(role), &filter(rooms), &[right]).await.during(step)?;
+    }
+    Ok(())
+}
+
+/// No grant lets anybody read an encrypted room. So every user becomes a reader of the agent's announcements, and the
+/// agent a reader of those of the caller's other agents.
+async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
+    let own = Place::Out.of_user(agent).map_err(Failure::usage)?;
+    let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
+    for subject in rooms.iter().filter(|room| is_managed(room)).filter_map(|room| room.subject.parse::<Subject>().ok())
+    {
+        let mut readers = vec![agent.to_string()];
+        if subject == own {
+            let users = bus.client().list_users().await.during(step)?;
+            readers =
+                users.into_iter().filter(|user| user.status() == UserStatus::Active).map(|it| it.handle).collect();
+        }
+        let members = bus.members(subject.as_str()).await.during(step)?;
+        for reader in readers.iter().filter(|reader| members.iter().all(|member| member.user != **reader)) {
+            add(bus, &subject, reader, RoomRole::Reader, step).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn add(bus: &Unibus, room: &Subject, user: &str, role: RoomRole, step: &str) -> Result<()> {
+    match bus.add_member(room.as_str(), user, role).await {
+        // An earlier run has added the member.
+        Err(error) if error.code == ErrorCode::AlreadyExists => Ok(()),
+        added => added.and_then(|added| added.history).during(step).map(drop),
+    }
+}
+
+fn is_encrypted(room: &Room) -> bool {
+    room.policy.is_some_and(|policy| policy.encrypt)
+}
+
+/// Returns whether a room is encrypted, and the caller chooses its members.
+fn is_managed(room: &Room) -> bool {
+    is_encrypted(room) && room.own_role() == RoomRole::Admin
+}
+
+/// A filter that is known to be valid.
+pub fn filter(text: &str) -> SubjectFilter {
+    text.parse().expect("a filter")
+}
