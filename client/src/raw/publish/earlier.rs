@@ -9,7 +9,6 @@ use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::v1;
 
 use crate::raw::look_back::Seen;
-use crate::raw::rooms::is_guest_in;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
@@ -34,15 +33,6 @@ impl<P: Platform> Client<P> {
         next: u64,
         since_ms: u64,
     ) -> Result<Earlier, Error> {
-        if is_guest_in(room) {
-            let message = format!(
-                "publish to {}: this producer has published before, and continuing it takes reading the room, which a \
-                 guest cannot do; nothing was sent. Use message ids to avoid duplicates, or ask an admin of the room to \
-                 add you as a member",
-                room.subject
-            );
-            return Err(Error::new(ErrorCode::Forbidden, message));
-        }
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         let (mut stored, mut lowest, mut last) = (0, next, None);

@@ -166,7 +166,11 @@ impl<P: Platform> Client<P> {
     async fn heads(&self, filter: &SubjectFilter) -> Result<BTreeMap<RoomId, u64>, Error> {
         let rooms = match filter.as_subject() {
             Some(subject) => vec![self.room(subject).await?],
-            None => self.list_rooms(Some(filter)).await?,
+            None => {
+                // The list also has rooms to which the caller may only publish, whose ends would never be reached.
+                let listed = self.list_rooms(Some(filter)).await?;
+                listed.into_iter().filter(|room| room.own_role() != v1::RoomRole::Unspecified).collect()
+            }
         };
         let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("rooms: {error}"));
         rooms.iter().map(|room| Ok((RoomId::from_bytes(&room.room_id).map_err(invalid)?, room.head))).collect()

@@ -174,7 +174,8 @@ impl State {
 
     pub fn room(&self, id: RoomId) -> Room {
         let state = &self.rooms[&id];
-        Room { head: state.head(), leader: self.leader, ..state.room.clone() }
+        let own_role = unibus_proto::v1::RoomRole::Member.into();
+        Room { head: state.head(), leader: self.leader, own_role, ..state.room.clone() }
     }
 
     fn roll(&mut self) -> Option<u64> {
