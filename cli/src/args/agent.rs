@@ -41,7 +41,7 @@ pub enum AgentCommand {
     /// ends before the answer comes, the task stays in the agent's inbox, and you can read the answer in that room later.
     #[command(
         before_help = "Examples:
-  unibusctl agent ask scout 'how full are the disks of n1?'
+  unibusctl agent ask scout 'ready?'
   unibusctl agent ask scout @task.md --wait 1h",
         after_help = "Next: unibusctl sub agent.NAME.to.USER --from earliest"
     )]

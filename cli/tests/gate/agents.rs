@@ -4,6 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use serde_json::{Value, json};
+use unibus_client::Unibus;
+use unibus_client::proto::files::{Identity, Profile};
+use unibus_client::proto::subject::Subject;
 
 use crate::node::Node;
 
@@ -150,6 +153,7 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
         assert!(read(user, room).err.contains("ROOM_NOT_FOUND"), "{user} in {room}");
     }
     assert!(node.ok("--profile bob agent list").contains("scout\talive\t"));
+    assert_eq!(node.ok("--profile bob sub 'agent.>' --from earliest --until-end --raw"), "for bob");
     node.ok("--profile bob device add --out phone.identity");
 
     let asking = node.spawn(&["--profile", "ann", "agent", "ask", "scout", "how deep?"]);
@@ -157,6 +161,35 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
     scout.ok("done", json!({ "id": question["id"], "reply": "42" }));
     assert_eq!(asking.wait_with_output().unwrap().stdout, b"42\n");
     scout.end();
+}
+
+#[test]
+fn a_guest_continues_a_producer() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    add_person(&node, "bob");
+    let publish = |words: &str| {
+        node.shell(&format!("printf '%s\\n' {words} | u --profile bob pub agent.scout.in --lines --producer nightly"))
+    };
+
+    assert_eq!(publish("a b").code, Some(0));
+    node.ok("pub agent.scout.in .");
+    let again = publish("a b c");
+    let other = publish("x y z w");
+
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(other.err.contains("ID_REUSED"), "{other:?}");
+    assert_eq!(node.ok("sub agent.scout.in --from earliest --until-end --raw").replace('\n', ""), "ab.c");
+
+    // The guest is shown nothing of the roster events and of the admin's message.
+    let profile = Profile::load(&node.path().join("config/unibus/profiles/bob.json")).unwrap();
+    let fetched = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let identity = Identity::load(&profile.identity).unwrap();
+        let bus = Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap().keys_in_memory();
+        bus.client().fetch("agent.scout.in".parse::<Subject>().unwrap(), 0, 100).await.unwrap()
+    });
+    let shown: Vec<_> = fetched.deliveries.iter().filter(|it| it.entry.is_some()).map(|it| it.sequence).collect();
+    assert_eq!(shown, [2, 3, 5]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::v1;
 
 use crate::e2e::{AckFuture, Seals};
+use crate::raw::rooms::is_guest_in;
 use crate::{
     Ack, Client, Error, ErrorCode, Message, MessageId, Publisher, PublisherBuilder, ResumePoint, Seen, TokioPlatform,
 };
@@ -126,7 +127,11 @@ impl RoomPublisher {
             is_it
         };
         let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(()) };
-        let Some(stored) = self.client.message_at(&subject, seen.sequence).await? else { return Ok(()) };
+        let stored = match is_guest_in(self.room()) {
+            true => self.client.own_message_at(self.room(), seen.sequence).await?,
+            false => self.client.message_at(&subject, seen.sequence).await?,
+        };
+        let Some(stored) = stored else { return Ok(()) };
         let opened = sealer.fork().open(stored).await?;
         if opened.refusal.is_some()
             || (&opened.message.body, &opened.message.headers) == (&message.body, &message.headers)

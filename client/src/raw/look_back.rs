@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use unibus_proto::id::ProducerId;
+use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Delivery, delivery};
+use unibus_proto::v1::{Delivery, Room, delivery};
 
 use crate::raw::rooms::RoomKey;
 use crate::transport::platform::Platform;
-use crate::{Client, Error, Item, Received, Start, SubscribeOptions};
+use crate::{Client, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
 
 /// Entries that are read together.
 const TOGETHER: u64 = 256;
@@ -65,6 +65,29 @@ impl<P: Platform> Client<P> {
             Some(Item::Message(message)) if message.sequence == sequence => Some(message),
             _ => None,
         })
+    }
+
+    /// Like [`message_at`](Self::message_at) for a guest, who cannot subscribe but can fetch their own messages.
+    pub(crate) async fn own_message_at(&self, room: &Room, sequence: Sequence) -> Result<Option<Received>, Error> {
+        let malformed = |error| Error::new(ErrorCode::VersionSkew, format!("fetch a message: {error}"));
+        let room_id = RoomId::from_bytes(&room.room_id).map_err(malformed)?;
+        let found = self.fetch(room_id, sequence.0, 1).await?.deliveries.pop();
+        let Some(Delivery { time_ms, entry: Some(delivery::Entry::Message(message)), .. }) = found else {
+            return Ok(None);
+        };
+        Ok(Some(Received {
+            room_id,
+            subject: room.subject.as_str().into(),
+            sequence,
+            ephemeral: false,
+            time_ms,
+            user: message.user.as_str().into(),
+            device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
+            producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+            number: message.number,
+            headers: message.headers,
+            body: message.body,
+        }))
     }
 
     /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.

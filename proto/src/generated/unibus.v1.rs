@@ -1047,7 +1047,7 @@ pub struct Room {
     /// newest entries; 0 if that has never happened. See RestoreService.
     #[prost(fixed64, tag = "19")]
     pub history: u64,
-    /// The room uses keyrings, and users with a publish grant may write to it as guests. Guests cannot read its messages.
+    /// The room uses keyrings, and users with a publish grant may write to it as guests. They read only their own messages.
     #[prost(bool, tag = "20")]
     pub guests: bool,
 }
@@ -5398,7 +5398,8 @@ pub mod message_service_client {
                 .insert(GrpcMethod::new("unibus.v1.MessageService", "Subscribe"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB.
+        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
+        /// the sequence of each entry that another user has written.
         pub async fn fetch_range(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRangeRequest>,
@@ -5474,7 +5475,8 @@ pub mod message_service_server {
             &self,
             request: tonic::Request<super::SubscribeRequest>,
         ) -> std::result::Result<tonic::Response<Self::SubscribeStream>, tonic::Status>;
-        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB.
+        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
+        /// the sequence of each entry that another user has written.
         async fn fetch_range(
             &self,
             request: tonic::Request<super::FetchRangeRequest>,

@@ -13,7 +13,7 @@ use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{
     AddWrapsRequest, AddWrapsResponse, AudienceMember, DeviceName, GetAudienceRequest, GetAudienceResponse,
     GetKeyringRequest, GetKeyringResponse, Keyring, ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest,
-    PutKeyringResponse, Wrap,
+    PutKeyringResponse, StoredKeyring, Wrap,
 };
 use unibus_raft_store::env::Env;
 
@@ -164,17 +164,24 @@ impl<E: Env> Service<E> {
             }))
         };
 
-        // Stored keys do not change, so only a missing one needs a barrier. The writer's device needs no wrap.
-        let found = read(self.readable(caller, &wanted).await?)?;
-        let can_open = found.keyring.as_ref().is_some_and(|keyring| {
+        let is_own = |keyring: &StoredKeyring| {
             let signed = keyring.keyring.as_ref().and_then(|signed| signed.decode_unverified::<Keyring>().ok());
-            !keyring.wraps.is_empty()
-                || signed.and_then(|it| it.terms).is_some_and(|it| it.device_id == readers[0].0[..])
-        });
-        if can_open && (session.is_none() || !found.ticket.is_empty()) {
-            return Ok(found);
+            signed.and_then(|it| it.terms).is_some_and(|it| it.device_id == readers[0].0[..])
+        };
+
+        // Stored keys do not change, so only a missing one needs a barrier. The writer's device needs no wrap.
+        if let Some(access) = self.readable_here(caller.user()?.0, &wanted) {
+            let found = read(access)?;
+            let can_open = found.keyring.as_ref().is_some_and(|keyring| !keyring.wraps.is_empty() || is_own(keyring));
+            if can_open && (session.is_none() || !found.ticket.is_empty()) {
+                return Ok(found);
+            }
         }
-        read(self.readable_now(caller, &wanted).await?)
+        let access = self.with_audience_now(caller, &wanted).await?;
+        let is_guest = !access.may.subscribe;
+        let found = read(access)?;
+        let is_hidden = is_guest && !found.keyring.as_ref().is_some_and(is_own);
+        Ok(if is_hidden { GetKeyringResponse::default() } else { found })
     }
 
     /// Lists a page of a room's keyrings with the caller's wraps.

@@ -8,11 +8,12 @@ use tracing::field::Empty;
 use unibus_machine::{IDS_LEVEL, StoredDelivery};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
-use unibus_proto::id::{GroupId, ProducerId, RoomId};
+use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX};
 use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::RoomRow;
+use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
     Delivery, FetchRangeRequest, FetchRangeResponse, PublishOutcome, PublishRequest, PublishResponse, publish_outcome,
 };
@@ -159,16 +160,19 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
         let from = request.from_sequence;
-        let mut access = self.readable(caller, &wanted).await?;
-        if from > access.row.next_sequence {
-            access = self.readable_now(caller, &wanted).await?;
-        }
+        let access = match self.readable_here(user, &wanted).filter(|access| from <= access.row.next_sequence) {
+            Some(access) => access,
+            None => self.with_audience_now(caller, &wanted).await?,
+        };
         check_position(&access.row, from)?;
         let stored = self.read_timeline(access.shard, access.room, from, PAGE_BYTES_MAX, count).await?;
         // The entries may lie behind a removal that this node has applied since.
-        let now = self.readable_here(user, &wanted);
+        let now = self.visible_here(user, &wanted).filter(Access::shows_audience);
         let now = now.ok_or_else(|| self.gone(user, &wanted))?;
-        let deliveries = decode(&stored)?;
+        let mut deliveries = decode(&stored)?;
+        if !now.may.subscribe {
+            deliveries.iter_mut().for_each(|delivery| hide_unless_of(user, delivery));
+        }
         self.counters().delivered(deliveries.len());
         Ok(FetchRangeResponse { deliveries, floor: now.row.floor, head: now.row.next_sequence.saturating_sub(1) })
     }
@@ -219,6 +223,15 @@ impl<E: Env> Service<E> {
                 Err(Failure::new(ErrorCode::Corrupt, message))
             }
         }
+    }
+}
+
+/// Leaves only the sequence of an entry that a guest has not published. Guests need their own entries to continue a
+/// producer.
+fn hide_unless_of(guest: &Handle, delivery: &mut Delivery) {
+    let is_own = matches!(&delivery.entry, Some(Entry::Message(it) | Entry::Part(it)) if it.user == guest.as_str());
+    if !is_own {
+        *delivery = Delivery { sequence: delivery.sequence, ..Delivery::default() };
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::id::{DeviceId, RoomId};
+use unibus_proto::signed::sha256;
 use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
@@ -154,6 +155,9 @@ impl<P: Platform> Sealer<P> {
         let Ok(user) = message.user.parse() else { return Ok(true) };
         let name = SealedBody::decode(message.body.clone()).map(|sealed| session_name(message, &sealed));
         let shown = name.ok().and_then(|name| state.openings.get(&name)).map(InboundSession::fingerprint);
+        if shown == Some(sha256(self.client.identity().user_key.as_bytes())) && user == self.client.identity().handle {
+            return Ok(false);
+        }
         Ok(self.known(&user).await?.is_none_or(|known| Some(known.fingerprint) != shown))
     }
 

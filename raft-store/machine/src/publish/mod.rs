@@ -464,7 +464,7 @@ fn not_encrypted() -> Reject {
 
 fn guest_without_keyring(room: &RoomRow) -> Reject {
     let message = format!(
-        "publish to {}: a guest's message must be encrypted under a keyring, and this one names none; use a client of \
+        "a guest's message to room {} must be encrypted under a keyring, and this one names none; use a client of \
          version 0.2 or later, or ask an admin of the room to add you as a member",
         room.subject
     );
