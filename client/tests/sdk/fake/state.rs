@@ -8,7 +8,7 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::publish_outcome::Outcome;
 use unibus_client::proto::v1::{
     Accepted, Delivery, Failure, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, Room,
-    RosterEntry, Signed, Stored, StoredMessage, delivery,
+    RoomRole, RosterEntry, Signed, Stored, StoredMessage, delivery,
 };
 
 /// The fault of one publish request.
@@ -174,7 +174,7 @@ impl State {
 
     pub fn room(&self, id: RoomId) -> Room {
         let state = &self.rooms[&id];
-        let own_role = unibus_proto::v1::RoomRole::Member.into();
+        let own_role = RoomRole::Member.into();
         Room { head: state.head(), leader: self.leader, own_role, ..state.room.clone() }
     }
 
