@@ -172,6 +172,10 @@ pub struct RosterEvent {
     /// Not set = as before, at first false. Needs feature level 8; older nodes ignore this field.
     #[prost(bool, optional, tag = "15")]
     pub keyrings: ::core::option::Option<bool>,
+    /// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot read
+    /// it. Not set = as before, at first false. Needs feature level 10; older nodes ignore this field.
+    #[prost(bool, optional, tag = "16")]
+    pub guests: ::core::option::Option<bool>,
 }
 /// Payload of a Signed of type "one-time-key": signed by the device. Olm's pre-key: with it, another device can begin
 /// a session with this one while it is away.
@@ -1043,6 +1047,9 @@ pub struct Room {
     /// newest entries; 0 if that has never happened. See RestoreService.
     #[prost(fixed64, tag = "19")]
     pub history: u64,
+    /// The room uses keyrings, and users with a publish grant may write to it as guests. They read only their own messages.
+    #[prost(bool, tag = "20")]
+    pub guests: bool,
 }
 /// The proof that the actor's device belongs to the actor, checked by nodes and by every reader.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5391,7 +5398,8 @@ pub mod message_service_client {
                 .insert(GrpcMethod::new("unibus.v1.MessageService", "Subscribe"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB.
+        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
+        /// the sequence of each entry that another user has written.
         pub async fn fetch_range(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRangeRequest>,
@@ -5467,7 +5475,8 @@ pub mod message_service_server {
             &self,
             request: tonic::Request<super::SubscribeRequest>,
         ) -> std::result::Result<tonic::Response<Self::SubscribeStream>, tonic::Status>;
-        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB.
+        /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
+        /// the sequence of each entry that another user has written.
         async fn fetch_range(
             &self,
             request: tonic::Request<super::FetchRangeRequest>,
