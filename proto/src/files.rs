@@ -3,6 +3,7 @@
 
 mod credentials;
 mod identity;
+mod invitation;
 mod predecessor;
 mod sealed;
 mod token;
@@ -19,6 +20,7 @@ use crate::input::text;
 use crate::signed::sha256;
 pub use credentials::{CredentialBundle, holds_secret};
 pub use identity::Identity;
+pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;
 pub use token::{Correspondence, JoinToken};
 

@@ -11,6 +11,7 @@
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
 //! - `restore`: the signed notice of a restore;
 //! - [`signed`]: signed documents;
+//! - [`message_signature`]: the signatures of messages in signed rooms;
 //! - [`version`]: the version of this build.
 
 pub mod audit;
@@ -26,8 +27,10 @@ pub mod id;
 #[cfg(feature = "files")]
 pub mod input;
 pub mod limits;
+pub mod message_signature;
 #[cfg(feature = "backup")]
 mod os;
+mod policy;
 pub mod position;
 pub mod principal;
 pub mod progress;

@@ -156,6 +156,14 @@ pub const REMOVED_ROOM_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time for which the cluster remembers its answer to a request that changes state, so that a retry gets the same
 /// answer.
 pub const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// Longest validity of an invitation.
+pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Rooms of one invitation.
+pub const INVITATION_ROOMS_MAX: usize = 64;
+/// Changes of a room's members and settings after which an invitation to that room can no longer be used.
+pub const INVITATION_EVENTS_MAX: u64 = 10_000;
+/// Filters that the policy against plaintext rooms makes an exception for.
+pub const PLAINTEXT_EXCEPTIONS_MAX: usize = 64;
 /// Maximum total size of the publishes that a node has in flight.
 pub const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// Maximum total size of the other commands that a node has in flight, such as changes to users, rooms, members and

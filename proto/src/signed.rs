@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 
 use crate::id::{ClusterId, DeviceId};
 use crate::v1::{
-    DeviceBundle, DeviceList, KeyBackup, KeyChange, Keyring, OneTimeKey, RosterEvent, SessionCert, Signature, Signed,
-    TokenClaims,
+    Acceptance, DeviceBundle, DeviceList, Invitation, KeyBackup, KeyChange, Keyring, OneTimeKey, RoomInvitation,
+    RosterEvent, SessionCert, Signature, Signed, TokenClaims,
 };
 
 /// A payload type that can be signed. Its name is covered by the signature.
@@ -42,6 +42,15 @@ impl Document for Keyring {
 }
 impl Document for SessionCert {
     const TYPE: &'static str = "session-cert";
+}
+impl Document for Invitation {
+    const TYPE: &'static str = "invitation";
+}
+impl Document for RoomInvitation {
+    const TYPE: &'static str = "room-invitation";
+}
+impl Document for Acceptance {
+    const TYPE: &'static str = "acceptance";
 }
 impl Document for TokenClaims {
     const TYPE: &'static str = "token";
@@ -132,7 +141,7 @@ impl Signed {
     }
 }
 
-fn check(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
+pub(crate) fn check(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
     let key = VerifyingKey::from_bytes(key.try_into().ok()?).ok()?;
     let signature = ed25519_dalek::Signature::from_slice(signature).ok()?;
     key.verify_strict(message, &signature).ok()

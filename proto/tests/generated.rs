@@ -23,6 +23,8 @@ const API: &[&str] = &[
     "unibus/v1/backup.proto",
     "unibus/v1/restore.proto",
     "unibus/v1/enrollment.proto",
+    "unibus/v1/invitation.proto",
+    "unibus/v1/policy.proto",
 ];
 /// Files that only nodes need.
 const NODES: &[&str] = &["unibus/peer/v1/peer.proto", "unibus/log/v1/log.proto", "unibus/row/v1/row.proto"];
@@ -45,6 +47,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".unibus.v1.OutgoingMessage.id")
+        .boxed(".unibus.v1.RosterEvent.invitation")
         .extern_path(".unibus.v1.DeliveryBatch", "crate::delivery::DeliveryBatch")
         .client_mod_attribute(".", only_grpc)
         .server_mod_attribute(".", only_grpc)

@@ -44,6 +44,10 @@ fn every_kind_of_command() {
             Command::UserAdd(_) => "user-add",
             Command::UserChange(_) => "user-change",
             Command::UserRekey(_) => "user-rekey",
+            Command::PolicySet(_) => "policy-set",
+            Command::InvitationPut(_) => "invitation-put",
+            Command::InvitationWithdraw(_) => "invitation-withdraw",
+            Command::InvitationAccept(_) => "invitation-accept",
             Command::RoomReserve(_) => "room-reserve",
             Command::RoomActivate(_) => "room-activate",
             Command::RoomCreate(_) => "room-create",
@@ -88,7 +92,7 @@ fn every_kind_of_command() {
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 45, "one of each kind");
+    assert_eq!(ex::commands().len(), 49, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }

@@ -15,12 +15,14 @@ mod enrollment;
 mod erasure;
 mod gate;
 mod grants;
+mod invitations;
 mod keyrings;
 mod keys;
 pub mod local;
 mod messages;
 pub mod metrics;
 mod order;
+mod policy;
 mod progress;
 mod reflection;
 mod remote;
@@ -43,9 +45,11 @@ use unibus_proto::v1::device_service_server::DeviceServiceServer;
 use unibus_proto::v1::enrollment_service_server::EnrollmentServiceServer;
 use unibus_proto::v1::erasure_service_server::ErasureServiceServer;
 use unibus_proto::v1::grant_service_server::GrantServiceServer;
+use unibus_proto::v1::invitation_service_server::InvitationServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
+use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
@@ -74,6 +78,8 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
     }
     let routes = Routes::new(limited!(AuthServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(EnrollmentServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
+        .add_service(limited!(InvitationServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
+        .add_service(limited!(PolicyServiceServer))
         .add_service(limited!(UserServiceServer))
         .add_service(limited!(GrantServiceServer))
         .add_service(limited!(DeviceServiceServer))

@@ -129,6 +129,8 @@ pub(super) fn is_little(command: &Command) -> bool {
         Command::ClusterInit(_)
         | Command::UserChange(_)
         | Command::UserRekey(_)
+        | Command::PolicySet(_)
+        | Command::InvitationWithdraw(_)
         | Command::RoomActivate(_)
         | Command::RosterAppend(_)
         | Command::RoomForget(_)

@@ -63,7 +63,7 @@ pub fn policy(bytes: &[u8]) {
     let by_role = least.is_some_and(|least| member.is_some_and(|role| role as i32 >= least as i32));
     let by_grant = granted && (right == Right::Create || !encrypted);
     let allowed = own.status() != UserStatus::Revoked && (by_role || by_grant);
-    let place = AccessTarget { subject, encrypted, member };
+    let place = AccessTarget { subject, encrypted, signed: false, member };
     let standing = Standing { user: "alice".into(), own, of_role: role.grants };
     assert_eq!(decide(right, &place, &standing).allows(), allowed, "{right:?} {place:?} {standing:?}");
 }

@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -156,6 +156,18 @@ pub mod proposal {
         /// meta: stores the signed notice of a restore. Known from level 9 on.
         #[prost(message, tag = "50")]
         RestoreNoticePut(super::RestoreNoticePut),
+        /// meta: replaces the cluster's policy. Known from level 11 on.
+        #[prost(message, tag = "60")]
+        PolicySet(super::PolicySet),
+        /// meta: stores an invitation. Known from level 11 on.
+        #[prost(message, tag = "61")]
+        InvitationPut(super::InvitationPut),
+        /// meta: deletes an unused invitation. Known from level 11 on.
+        #[prost(message, tag = "62")]
+        InvitationWithdraw(super::InvitationWithdraw),
+        /// meta: adds an invited user. Known from level 11 on.
+        #[prost(message, tag = "63")]
+        InvitationAccept(super::InvitationAccept),
     }
 }
 /// A node of the plan.
@@ -251,6 +263,67 @@ pub struct UserRekey {
     pub actor: ::prost::alloc::string::String,
     /// The node and device of the request; not part of the request's identity.
     #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Replaces the cluster's policy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicySet {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The new policy.
+    #[prost(message, optional, tag = "2")]
+    pub policy: ::core::option::Option<super::super::v1::ClusterPolicy>,
+    /// The requesting user.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket; not part of the request's identity.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Stores an invitation.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InvitationPut {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Signed of type "invitation".
+    #[prost(message, optional, tag = "2")]
+    pub invitation: ::core::option::Option<super::super::v1::Signed>,
+    /// Proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "3")]
+    pub proof: ::core::option::Option<super::super::v1::ActorProof>,
+    /// The requesting user: the admin who signed the invitation.
+    #[prost(string, tag = "4")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request; not part of the request's identity.
+    #[prost(string, tag = "5")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Deletes an unused invitation.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InvitationWithdraw {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Handle of the invited user.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The requesting user.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket; not part of the request's identity.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Adds an invited user.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InvitationAccept {
+    /// Signed of type "acceptance".
+    #[prost(message, optional, tag = "1")]
+    pub acceptance: ::core::option::Option<super::super::v1::Signed>,
+    /// The node of the request.
+    #[prost(string, tag = "2")]
     pub origin: ::prost::alloc::string::String,
 }
 /// Reserves a room.

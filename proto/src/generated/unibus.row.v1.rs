@@ -114,6 +114,9 @@ pub struct ClusterRow {
     /// Counts the changes of the node rows: the registry with the higher version is newer.
     #[prost(uint64, tag = "10")]
     pub nodes_version: u64,
+    /// The rules for all rooms; not set if they were never changed.
+    #[prost(message, optional, tag = "20")]
+    pub policy: ::core::option::Option<super::super::v1::ClusterPolicy>,
 }
 /// meta: a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

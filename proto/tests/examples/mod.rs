@@ -90,6 +90,7 @@ pub fn roster_event() -> RosterEvent {
         created_ms: AT,
         until_acked: None,
         keyrings: None,
+        invitation: None,
     }
 }
 
@@ -227,6 +228,32 @@ pub fn commands() -> Vec<Command> {
             notice: Some(restore_notice()),
             actor: "alice".into(),
             origin: "local socket of n1".into(),
+        }),
+        Command::PolicySet(log::PolicySet {
+            request_id: id(1),
+            policy: Some(unibus_proto::v1::ClusterPolicy {
+                forbids_plaintext: true,
+                plaintext_exceptions: vec!["ops.>".into()],
+            }),
+            actor: "alice".into(),
+            origin: "local socket of n1".into(),
+        }),
+        Command::InvitationPut(log::InvitationPut {
+            request_id: id(1),
+            invitation: Some(document("invitation")),
+            proof: Some(ActorProof { user_key: hash(2), bundle: Some(document("device-bundle")) }),
+            actor: "alice".into(),
+            origin: "n1".into(),
+        }),
+        Command::InvitationWithdraw(log::InvitationWithdraw {
+            request_id: id(1),
+            user: "bob".into(),
+            actor: "alice".into(),
+            origin: "n1".into(),
+        }),
+        Command::InvitationAccept(log::InvitationAccept {
+            acceptance: Some(document("acceptance")),
+            origin: "n1".into(),
         }),
         Command::RoomForget(log::RoomForget { room_id: id(4) }),
         Command::RoomPurge(log::RoomPurge { room_id: id(4), user: "alice".into(), before_sequence: 7 }),
@@ -499,4 +526,9 @@ pub fn snapshot_manifest() -> peer::SnapshotManifest {
         rows: vec![peer::SnapshotRows { first_key: Bytes::from_static(b"key"), rows: 7, length: 8, hash: hash(9) }],
         segments: vec![peer::SnapshotSegment { id: 10, length: 11, hash: hash(12), sealed: true }],
     }
+}
+
+/// A document of which only the envelope matters.
+fn document(kind: &str) -> Signed {
+    Signed { r#type: kind.into(), payload: hash(1), signatures: Vec::new() }
 }

@@ -21,7 +21,9 @@ use crate::meta::cluster;
 use crate::meta::device;
 use crate::meta::directory;
 use crate::meta::grant;
+use crate::meta::invitation;
 use crate::meta::node;
+use crate::meta::policy;
 use crate::meta::recovery;
 use crate::meta::user;
 use crate::publish;
@@ -94,6 +96,10 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::UserAdd(add) => user::add(step, add),
         Command::UserChange(change) => user::change(step, change),
         Command::UserRekey(rekey) => user::rekey(step, rekey),
+        Command::PolicySet(set) => policy::set(step, &set),
+        Command::InvitationPut(put) => invitation::put(step, &put),
+        Command::InvitationWithdraw(withdraw) => invitation::withdraw(step, &withdraw),
+        Command::InvitationAccept(accept) => invitation::accept(step, &accept),
         Command::RoomReserve(reserve) => directory::reserve(step, reserve),
         Command::RoomActivate(activate) => directory::activate(step, activate),
         Command::RoomCreate(create) => room::create(step, create),
@@ -152,6 +158,10 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::UserAdd(_) => ("UserAdd", GroupKind::Meta),
         Command::UserChange(_) => ("UserChange", GroupKind::Meta),
         Command::UserRekey(_) => ("UserRekey", GroupKind::Meta),
+        Command::PolicySet(_) => ("PolicySet", GroupKind::Meta),
+        Command::InvitationPut(_) => ("InvitationPut", GroupKind::Meta),
+        Command::InvitationWithdraw(_) => ("InvitationWithdraw", GroupKind::Meta),
+        Command::InvitationAccept(_) => ("InvitationAccept", GroupKind::Meta),
         Command::RoomReserve(_) => ("RoomReserve", GroupKind::Meta),
         Command::RoomActivate(_) => ("RoomActivate", GroupKind::Meta),
         Command::RoomCreate(_) => ("RoomCreate", GroupKind::Shard),

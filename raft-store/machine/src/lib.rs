@@ -43,7 +43,7 @@
 //!
 //! | Folder | Rules |
 //! |---|---|
-//! | `meta/` | nodes, users, devices, grants, the room directory and the audit log |
+//! | `meta/` | nodes, users, devices, invitations, grants, the policy, the room directory and the audit log |
 //! | `room/` | a room in its shard: members, access, timeline, retention and removal |
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
@@ -81,8 +81,11 @@ pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
+pub use meta::cluster::{INVITATIONS_LEVEL, POLICY_LEVEL, SIGNED_ROOMS_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
+pub use meta::invitation::verify_invitation;
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
+pub use publish::signature::{not_signed, verify_message};
 pub use publish::{bad_size, sealed_with};
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide};
 pub use room::is_ephemeral;

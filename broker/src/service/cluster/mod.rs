@@ -6,6 +6,7 @@ pub(super) mod feature_level;
 pub(super) mod groups;
 pub(super) mod nodes;
 mod pace;
+mod policy;
 pub(super) mod problems;
 pub(super) mod verify;
 
@@ -120,6 +121,7 @@ impl<E: Env> Service<E> {
             nodes,
             node_id: self.node().0,
             problems,
+            policy: self.shards().meta().view(|machine| machine.cluster()?.policy),
         }
     }
 

@@ -130,12 +130,12 @@ impl<E: Env> Service<E> {
     /// The state of a room that decides on a user's access. An absent room is as open as a new one.
     async fn place(&self, user: &Handle, subject: Subject) -> Outcome<AccessTarget> {
         let Some((room, shard)) = self.locate(&Wanted::Subject(subject.clone())) else {
-            return Ok(AccessTarget { subject, encrypted: false, member: None });
+            return Ok(AccessTarget { subject, encrypted: false, signed: false, member: None });
         };
         self.shards().barrier(shard).await?;
         let found = self.shards().group(shard)?.view(|machine| machine.room_access(room, user));
         let (row, may) = found.unwrap_or_default();
         let member = may.member.map(|member| member.role());
-        Ok(AccessTarget { subject, encrypted: row.policy.is_some_and(|policy| policy.encrypt), member })
+        Ok(AccessTarget::new(subject, row.policy.unwrap_or_default(), member))
     }
 }

@@ -7,6 +7,7 @@ pub(super) mod devices;
 pub(super) mod enrollment;
 pub(super) mod fence;
 pub(super) mod grants;
+mod invitations;
 pub(super) mod keys;
 pub(super) mod sign_in;
 pub(super) mod users;

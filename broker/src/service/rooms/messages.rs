@@ -63,6 +63,7 @@ impl<E: Env> Service<E> {
         check::publish(&request)?;
         self.within_quota(user, &request).await?;
         let access = self.publishable(caller, room).await?;
+        self.check_signatures(caller, &access, &request)?;
         if request.ttl_ms > 0 {
             self.needs_level("messages with a time to live", TTL_LEVEL).await?;
         }

@@ -13,10 +13,11 @@ mod keyrings;
 pub(super) mod messages;
 pub(super) mod quota;
 mod restores;
+mod signatures;
 pub(super) mod subscribe;
 
 use prost::Message;
-use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
+use unibus_machine::{RosterCheck, SIGNED_ROOMS_LEVEL, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
@@ -54,6 +55,9 @@ impl<E: Env> Service<E> {
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_actor(caller, &creation.creator, creation.device.id, actor).await?;
         self.needs_known(&creation.policy, creation.until_acked).await?;
+        if creation.policy.sign {
+            self.enable_level("signed rooms", SIGNED_ROOMS_LEVEL).await?;
+        }
         if event.decode_unverified::<RosterEvent>()?.keyrings() {
             self.enable_keyrings().await?;
         }
@@ -182,12 +186,15 @@ impl<E: Env> Service<E> {
         if closes {
             self.needs_level("removing rooms", REMOVALS_LEVEL).await?;
         }
-        let shard = match self.readable(caller, &wanted).await {
-            Ok(access) => access.shard,
-            // So must one of the event that removed the room.
-            Err(failure) if closes => self.removed(user, &wanted).ok_or(failure)?.shard,
-            Err(failure) if !leaves => return Err(failure),
-            Err(failure) => self.locate(&wanted).ok_or(failure)?.1,
+        let shard = match &document.invitation {
+            Some(proof) => self.admit_invited(user, &wanted, proof).await?,
+            None => match self.readable(caller, &wanted).await {
+                Ok(access) => access.shard,
+                // So must one of the event that removed the room.
+                Err(failure) if closes => self.removed(user, &wanted).ok_or(failure)?.shard,
+                Err(failure) if !leaves => return Err(failure),
+                Err(failure) => self.locate(&wanted).ok_or(failure)?.1,
+            },
         };
         self.admit_roster(shard, event, actor).await?;
         if document.op() == RosterOp::Add {

@@ -154,6 +154,11 @@ impl World {
                 FindCutRequest { room, history: 0 }.encode_to_vec()
             }
             "RestoreService" => vec![],
+            "PolicyService" if method == "SetPolicy" => {
+                SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
+            }
+            "PolicyService" => vec![],
+            "InvitationService" => invitation_request(method, Self::handle(caller, object)),
             _ => panic!("{rpc}: no request is known for it"),
         };
         bytes.into()
@@ -360,6 +365,22 @@ fn enrollment_request(method: &str) -> Vec<u8> {
     match method {
         "Enroll" => EnrollRequest { token_id, application: Some(Letter::default()) }.encode_to_vec(),
         "AttendEnrollment" => AttendEnrollmentRequest { token_id, admission: None }.encode_to_vec(),
+        _ => panic!("{method}: no request is known for it"),
+    }
+}
+
+fn invitation_request(method: &str, user: String) -> Vec<u8> {
+    let request_id = unique(16);
+    match method {
+        "CreateInvitation" => CreateInvitationRequest { request_id, ..Default::default() }.encode_to_vec(),
+        "ListInvitations" => vec![],
+        "GetInvitation" => GetInvitationRequest { user }.encode_to_vec(),
+        "WithdrawInvitation" => WithdrawInvitationRequest { request_id, user }.encode_to_vec(),
+        "AcceptInvitation" => {
+            let key = ed25519_dalek::SigningKey::from_bytes(&[9; 32]);
+            let acceptance = Acceptance { user, user_key: key.verifying_key().to_bytes().to_vec().into() };
+            AcceptInvitationRequest { acceptance: Some(Signed::sign(CLUSTER, &acceptance, &[&key])) }.encode_to_vec()
+        }
         _ => panic!("{method}: no request is known for it"),
     }
 }

@@ -38,6 +38,7 @@ fn healthy() -> GetStatusResponse {
         ],
         node_id: 1,
         problems: Vec::new(),
+        policy: None,
     }
 }
 

@@ -26,6 +26,7 @@ use crate::consumer;
 use crate::e2e::keyring;
 use crate::key::{self, Key, ordinal};
 use crate::meta::grant;
+use crate::meta::invitation;
 use crate::meta::node;
 use crate::meta::user;
 use crate::publish::producer;
@@ -47,6 +48,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     remembered_answers_expire(rows)?;
     access_is_sound(rows)?;
     audit_is_a_chain(machine)?;
+    invitation::check(rows)?;
     each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
         Key::Room(id) => room_is_sound(rows, id, &room),
         _ => Ok(()),

@@ -4,10 +4,13 @@
 use prost::Message;
 use unibus_proto::audit::hash;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
-use unibus_proto::log::{GrantChange, NodeAdd, NodeDrain, NodeRemove, PlannedNode, UserAdd, UserChange, UserRekey};
+use unibus_proto::log::{
+    GrantChange, InvitationPut, InvitationWithdraw, NodeAdd, NodeDrain, NodeRemove, PlannedNode, PolicySet, UserAdd,
+    UserChange, UserRekey,
+};
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{AuditEntry, KeyChange, UserRole, UserStatus};
+use unibus_proto::v1::{Acceptance, AuditEntry, Invitation, KeyChange, RoomInvitation, UserRole, UserStatus};
 
 use crate::key::Key;
 use crate::meta::user::LOCAL_ACTOR;
@@ -64,8 +67,7 @@ audited!(UserChange, |it| "user.change", format!("{}{}{}", it.handle, role(it.ro
 audited!(UserRekey, |it| "user.rekey", {
     let signed = it.change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = signed.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
-    let fingerprint: String = sha256(&change.user_key)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{} key {fingerprint}", change.user)
+    format!("{} key {}", change.user, fingerprint(&change.user_key))
 });
 audited!(GrantChange, |it| if it.removes { "grant.remove" } else { "grant.add" }, {
     let grant = it.grant.clone().unwrap_or_default();
@@ -78,6 +80,28 @@ audited!(NodeAdd, |it| "node.add", {
 });
 audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }, format!("node {}", it.node_id));
 audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
+audited!(PolicySet, |it| "policy.plaintext", {
+    let policy = it.policy.clone().unwrap_or_default();
+    match (policy.forbids_plaintext, &policy.plaintext_exceptions[..]) {
+        (false, _) => "allow".into(),
+        (true, []) => "forbid".into(),
+        (true, exceptions) => format!("forbid except {}", exceptions.join(" ")),
+    }
+});
+audited!(InvitationPut, |it| "user.invite", {
+    let invitation: Invitation =
+        it.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
+    let rooms = invitation.rooms.iter().filter_map(|signed| signed.decode_unverified::<RoomInvitation>().ok());
+    let subjects: Vec<String> = rooms.map(|room| room.subject).collect();
+    if subjects.is_empty() { invitation.user } else { format!("{} to {}", invitation.user, subjects.join(" ")) }
+});
+audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
+
+/// The audit entry of a user who has accepted an invitation.
+pub(crate) fn acceptance<'a>(acceptance: &'a Acceptance, inviter: &str, origin: &'a str) -> AuditLine<'a> {
+    let object = format!("{} key {} invited by {inviter}", acceptance.user, fingerprint(&acceptance.user_key));
+    AuditLine { request_id: &[], verb: "user.join", object, actor: &acceptance.user, origin }
+}
 
 /// The audit entry of a recovery, which is started on a node and not over the API.
 pub(crate) fn recovery(node: u64, lost: &[u64]) -> AuditLine<'static> {
@@ -98,6 +122,11 @@ pub(crate) fn restore_notice(put: &unibus_proto::log::RestoreNoticePut) -> Audit
     let lost_from_ms = put.notice.as_ref().map_or(0, |notice| notice.lost_from_ms);
     let object = format!("changes since {lost_from_ms} ms may be lost");
     AuditLine { request_id: &[], verb: "cluster.sign-restore", object, actor: &put.actor, origin: &put.origin }
+}
+
+/// The first digits of a user key's fingerprint.
+fn fingerprint(user_key: &[u8]) -> String {
+    sha256(user_key)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn role(role: UserRole) -> &'static str {

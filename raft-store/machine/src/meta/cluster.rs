@@ -22,8 +22,8 @@ use crate::step::{CommandReply, Step, done};
 /// moved, rooms that are removed or purged. 6: consumers that keep an order by key,
 /// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id. 8: keyrings,
 /// and a size limit that does not count a message's seal. 9: message ids, consumers over filters, shared
-/// consumers, and dead letters in rows of their own.
-pub const FEATURE_LEVEL: u32 = 9;
+/// consumers, and dead letters in rows of their own. 11: the cluster's policy, invitations, and signed rooms.
+pub const FEATURE_LEVEL: u32 = 11;
 /// The feature level of keyrings. It is the first level that shards record too, because it changes the effect of
 /// commands that older nodes know.
 pub const KEYRINGS_LEVEL: u32 = 8;
@@ -35,6 +35,12 @@ pub const WORK_QUEUES_LEVEL: u32 = 9;
 pub const WIPES_LEVEL: u32 = 9;
 /// The feature level from which on groups record their restores.
 pub(crate) const RESTORES_LEVEL: u32 = 9;
+/// The feature level of the cluster's policy.
+pub const POLICY_LEVEL: u32 = 11;
+/// The feature level of invitations.
+pub const INVITATIONS_LEVEL: u32 = 11;
+/// The feature level of signed rooms.
+pub const SIGNED_ROOMS_LEVEL: u32 = 11;
 /// The level of a new cluster, whatever version its nodes have.
 const FIRST_LEVEL: u32 = 1;
 /// Longest name or address, in bytes; a longer one is a mistake.

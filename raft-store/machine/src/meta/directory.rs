@@ -10,7 +10,7 @@ use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
 use crate::event::Event;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::user;
+use crate::meta::{policy, user};
 use crate::room::access::{AccessTarget, Standing, decide};
 use crate::room::roster::{Creation, verify_create};
 use crate::rows::{self, Rows};
@@ -27,15 +27,17 @@ pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> 
         })?;
         return Ok(answer(room, false, row.shard));
     }
-    check_shard(step.rows, reserve.shard)?;
+    let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
+    creation.check_level(cluster.feature_level)?;
+    check_shard(cluster.shards, reserve.shard)?;
     check_creator(step, &creation, &actor)?;
     check_free(step, &creation)?;
+    policy::check(&cluster, &creation)?;
     insert(step, creation, reserve.shard, event, actor);
     Ok(answer(room, true, reserve.shard))
 }
 
-fn check_shard<R: Rows>(rows: &R, shard: u32) -> Result<(), Reject> {
-    let shards = rows::get::<ClusterRow>(rows, &Key::Cluster).map_or(0, |cluster| cluster.shards);
+fn check_shard(shards: u32, shard: u32) -> Result<(), Reject> {
     require((1..=shards).contains(&shard), || invalid(format!("shard {shard}: the cluster has shards 1 to {shards}")))
 }
 
@@ -65,7 +67,7 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     })?;
     creation.device.check_live(step.now())?;
     let standing = Standing::of(step.rows, true, creator.as_str());
-    let target = AccessTarget { subject: creation.subject.clone(), encrypted: creation.policy.encrypt, member: None };
+    let target = AccessTarget::new(creation.subject.clone(), creation.policy, None);
     require(decide(Right::Create, &target, &standing).allows(), || {
         let message =
             format!("{creator} may not create {}; an admin can grant it: `unibusctl grant add`", target.subject);

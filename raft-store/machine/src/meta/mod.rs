@@ -5,6 +5,8 @@ pub(crate) mod cluster;
 pub(crate) mod device;
 pub(crate) mod directory;
 pub(crate) mod grant;
+pub(crate) mod invitation;
 pub(crate) mod node;
+pub(crate) mod policy;
 pub(crate) mod recovery;
 pub(crate) mod user;

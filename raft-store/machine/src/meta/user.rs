@@ -1,6 +1,7 @@
 //! The cluster's users: an allowlist. No user is ever overwritten, and at least one active admin always
 //! remains.
 
+use bytes::Bytes;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ClusterId, Handle};
@@ -33,7 +34,7 @@ pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<Comma
 
 fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&add.handle)?;
-    require(handle.as_str() != LOCAL_ACTOR, || invalid(format!("handle {LOCAL_ACTOR:?} is reserved; choose another")))?;
+    check_not_reserved(&handle)?;
     public_key(&add.user_key, "user key")?;
     let role = UserRole::try_from(add.role).unwrap_or_default();
     require(role != UserRole::Unspecified, || invalid("user role: found none, expected MEMBER or ADMIN"))?;
@@ -47,15 +48,24 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandRepl
         })?;
         return Ok(answer(user, false, 0));
     }
+    Ok(insert(step, handle, add.user_key.clone(), role))
+}
+
+pub(crate) fn check_not_reserved(handle: &Handle) -> Result<(), Reject> {
+    require(handle.as_str() != LOCAL_ACTOR, || invalid(format!("handle {LOCAL_ACTOR:?} is reserved; choose another")))
+}
+
+/// Stores a user whose handle is free.
+pub(crate) fn insert<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user_key: Bytes, role: UserRole) -> CommandReply {
     let user = User {
-        handle: add.handle.clone(),
-        user_key: add.user_key.clone(),
+        handle: handle.to_string(),
+        user_key,
         role: role.into(),
         status: UserStatus::Active.into(),
         created_ms: step.now(),
         key_change: None,
     };
-    Ok(store(step, handle, user, true))
+    store(step, handle, user, true)
 }
 
 pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {

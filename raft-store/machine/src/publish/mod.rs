@@ -12,6 +12,7 @@
 pub(crate) mod answers;
 pub(crate) mod ids;
 pub(crate) mod producer;
+pub(crate) mod signature;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -204,7 +205,7 @@ impl<'a> Publishing<'a> {
     }
 
     fn decide<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
-        let content = producer::digest(&message);
+        let content = producer::digest(signature::comparable_headers(&self.room.row, &message), &message);
         let digest = producer::numbered_digest(content, message.id.as_deref());
         if let Some(known) = self.producer.known(step.rows, number, digest) {
             if mutants::is(mutants::STORED_AGAIN) && matches!(known, Known::Stored(_)) {
@@ -321,6 +322,7 @@ fn admit<R: Rows>(
     if let Some(reject) = too_large(message, body_bytes_max(group, room, message)) {
         return Err(reject);
     }
+    signature::check_present(room, message)?;
     let sealed = sealed_with(room, message)?;
     if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
         require(!recovery::is_other_history(group, sealed.history), epoch_stale)?;

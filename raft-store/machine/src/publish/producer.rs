@@ -15,7 +15,7 @@ use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{AnswerRun, ProducerCountRow, ProducerRow};
-use unibus_proto::v1::{MessageId, OutgoingMessage, Reject, SealedBody};
+use unibus_proto::v1::{Header, MessageId, OutgoingMessage, Reject, SealedBody};
 
 use crate::fields::reject;
 use crate::key::{Key, range_of_producers};
@@ -122,10 +122,10 @@ fn megolm_index(ciphertext: &[u8]) -> Option<u32> {
     decode_varint(&mut rest).ok()?.try_into().ok()
 }
 
-/// CRC-32C over the body and the headers, each with its length.
-pub(crate) fn digest(message: &OutgoingMessage) -> u32 {
+/// CRC-32C over some headers of a message and its body, each with its length.
+pub(crate) fn digest(headers: &[Header], message: &OutgoingMessage) -> u32 {
     let mut crc = 0;
-    for header in &message.headers {
+    for header in headers {
         for text in [&header.name, &header.value] {
             crc = crc32c::crc32c_append(crc, &(text.len() as u64).to_le_bytes());
             crc = crc32c::crc32c_append(crc, text.as_bytes());

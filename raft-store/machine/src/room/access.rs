@@ -10,7 +10,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{AccessRow, MemberRow, RoomRow};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Grant, Right, RoomRole, UserRole, UserStatus};
+use unibus_proto::v1::{Grant, Right, RoomPolicy, RoomRole, UserRole, UserStatus};
 
 use crate::key::Key;
 use crate::rows::{self, Rows};
@@ -33,8 +33,17 @@ pub struct AccessTarget {
     pub subject: Subject,
     /// True if only members can read it.
     pub encrypted: bool,
+    /// True if only members can publish to it and manage it.
+    pub signed: bool,
     /// The user's role in the room; `None` if they are not a member.
     pub member: Option<RoomRole>,
+}
+
+impl AccessTarget {
+    /// The properties of a room with this policy, for a user with this role in it.
+    pub fn new(subject: Subject, policy: RoomPolicy, member: Option<RoomRole>) -> Self {
+        Self { subject, encrypted: policy.encrypt, signed: policy.sign, member }
+    }
 }
 
 /// The reason why an action is allowed or refused.
@@ -48,6 +57,8 @@ pub enum Rule {
     Granted(Principal, String),
     /// The room is encrypted, and grants do not open encrypted rooms.
     Encrypted,
+    /// The room is signed, and readers accept only what its roster allows, because nobody signs grants.
+    Signed,
     /// Nothing allows it.
     Nothing,
 }
@@ -69,6 +80,7 @@ impl fmt::Display for Rule {
             }
             Self::Granted(to, filter) => write!(f, "granted to {to} on {filter}"),
             Self::Encrypted => f.write_str("the room is encrypted: only its members may, grants do not open it"),
+            Self::Signed => f.write_str("the room is signed: only its members may, grants allow only reading"),
             Self::Nothing => f.write_str("neither the room's roster nor a grant allows it"),
         }
     }
@@ -96,6 +108,7 @@ pub fn decide(right: Right, target: &AccessTarget, standing: &Standing) -> Rule 
     let by_grant = by_grant.or_else(|| finds(&standing.of_role).map(|filter| Rule::Granted(role.clone(), filter)));
     match by_grant {
         Some(_) if target.encrypted && right != Right::Create => Rule::Encrypted,
+        Some(_) if target.signed && matches!(right, Right::Publish | Right::Manage) => Rule::Signed,
         Some(rule) => rule,
         None => Rule::Nothing,
     }
@@ -180,11 +193,8 @@ pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str)
     if member.as_ref().is_none_or(|member| member.role() < RoomRole::Member) {
         standing.add_role(rows, false);
     }
-    let target = AccessTarget {
-        subject: room.subject.parse().expect("a room's subject was checked when it was made"),
-        encrypted: room.policy.is_some_and(|policy| policy.encrypt),
-        member: member.as_ref().map(MemberRow::role),
-    };
+    let subject = room.subject.parse().expect("a room's subject was checked when it was made");
+    let target = AccessTarget::new(subject, room.policy.unwrap_or_default(), member.as_ref().map(MemberRow::role));
     let may = |right| decide(right, &target, &standing).allows();
     let (publish, subscribe, manage) = (may(Right::Publish), may(Right::Subscribe), may(Right::Manage));
     RoomAccess { publish, subscribe, manage, member }

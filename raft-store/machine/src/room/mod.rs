@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod closing;
 pub(crate) mod epoch;
+pub(crate) mod invitation;
 pub(crate) mod retention;
 pub(crate) mod roster;
 pub(crate) mod timeline;
@@ -39,6 +40,7 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
         require(!closing::is_closed(&row), || closing::room_closed(&row))?;
         return Ok(answer(room, false));
     }
+    creation.check_level(step.group.feature_level)?;
     let mut row = new_room(&creation, step.now());
     // An older node that proposed the event does not know the wish, and neither do its replicas.
     row.until_acked = creation.until_acked && create.until_acked;

@@ -15,9 +15,11 @@ use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, 
 
 use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require, room_not_found};
 use crate::key::Key;
+use crate::meta::cluster::SIGNED_ROOMS_LEVEL;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
 use crate::room::closing;
+use crate::room::invitation;
 use crate::rows::{self, Rows};
 use crate::signatures;
 
@@ -40,6 +42,18 @@ pub struct Creation {
     pub device: VerifiedDevice,
     /// SHA-256 of the event's payload.
     pub hash: [u8; 32],
+}
+
+impl Creation {
+    /// Refuses a room that some replica at this feature level does not know.
+    pub(crate) fn check_level(&self, level: u32) -> Result<(), Reject> {
+        require(!self.policy.sign || level >= SIGNED_ROOMS_LEVEL, || {
+            reject(
+                ErrorCode::VersionSkew,
+                "policy: signed rooms stay off until every node knows them; upgrade the nodes",
+            )
+        })
+    }
 }
 
 /// A valid event of a later height.
@@ -141,6 +155,13 @@ pub fn verify_roster<R: Rows>(
     if let Some(sequence) = known(rows, id, document.height, &hash) {
         return Ok(RosterCheck::Known(sequence));
     }
+    if let Some(proof) = document.invitation.as_deref().filter(|_| invitation::is_known(rows)) {
+        invitation::check(rows, cluster, (id, &room), proof, (event, &document), actor)?;
+        check_chain(&room, &document)?;
+        verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
+        let effect = effect(rows, id, &room, &document)?;
+        return Ok(RosterCheck::Next(RosterChange { room: id, effect, height: document.height, hash }));
+    }
     let access = access::in_room(rows, id, &room, user.as_str());
     require(access.any(), || room_not_found(id))?;
     require(!closing::is_closed(&room), || closing::room_closed(&room))?;
@@ -199,7 +220,8 @@ fn verify_device(
     Ok(device)
 }
 
-fn known<R: Rows>(rows: &R, room: RoomId, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
+/// The sequence of the event with this hash, if it stands at this height.
+pub(super) fn known<R: Rows>(rows: &R, room: RoomId, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
     let entry = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?;
     (entry.event?.payload_hash() == *hash).then_some(Sequence(entry.sequence))
 }
@@ -334,9 +356,11 @@ fn check_policy(policy: Option<&RoomPolicy>, before: Option<&RoomPolicy>) -> Res
     require(!policy.share_history || (policy.encrypt && policy.persist), || {
         invalid("policy: only an encrypted room that stores its messages has keys to share; leave share_history out")
     })?;
-    require(!policy.sign, || {
-        let what = "policy: this version has no signed messages yet; create the room with sign = false";
-        reject(ErrorCode::VersionSkew, what)
+    require(before.is_none_or(|before| before.sign == policy.sign), || {
+        reject(ErrorCode::Forbidden, "policy: a room stays signed or unsigned as it was made; create another room")
+    })?;
+    require(!(policy.sign && policy.encrypt), || {
+        invalid("policy: only a plaintext room can be signed, as encryption already proves the sender; leave sign out")
     })?;
     Ok(policy)
 }

@@ -15,6 +15,7 @@
 //! | 10 | Access: principal | `AccessRow`: the access that meta granted; none until it is first changed | meta |
 //! | 11 | PendingAccess: principal | empty: some shard has not been told yet | meta |
 //! | 12 | Audit: sequence | `AuditRow`: an admin's command | meta |
+//! | 13 | Invitation: handle | `StoredInvitation` | meta |
 //! | 16 | Room: room id | `RoomRow` | shard |
 //! | 17 | Member: room id, handle | `MemberRow` | shard |
 //! | 18 | Roster: room id, height | `RosterRow` | shard |
@@ -89,6 +90,8 @@ pub enum Key<'a> {
     PendingAccess(&'a str),
     /// An entry of the audit log.
     Audit(u64),
+    /// The invitation of a handle.
+    Invitation(&'a str),
     /// A room.
     Room(RoomId),
     /// A member of a room.
@@ -188,6 +191,7 @@ pub mod ordinal {
     pub const ACCESS: u8 = 10;
     pub const PENDING_ACCESS: u8 = 11;
     pub const AUDIT: u8 = 12;
+    pub const INVITATION: u8 = 13;
     pub const ROOM: u8 = 16;
     pub const MEMBER: u8 = 17;
     pub const ROSTER: u8 = 18;
@@ -247,6 +251,7 @@ impl<'a> Key<'a> {
             Self::Access(_) => ordinal::ACCESS,
             Self::PendingAccess(_) => ordinal::PENDING_ACCESS,
             Self::Audit(_) => ordinal::AUDIT,
+            Self::Invitation(_) => ordinal::INVITATION,
             Self::Room(_) => ordinal::ROOM,
             Self::Member(..) => ordinal::MEMBER,
             Self::Roster(..) => ordinal::ROSTER,
@@ -299,6 +304,7 @@ impl<'a> Key<'a> {
             Self::Group | Self::Cluster => head.to_vec(),
             Self::Node(node) => [head, &number(node.0)].concat(),
             Self::User(name)
+            | Self::Invitation(name)
             | Self::Subject(name)
             | Self::DeviceList(name)
             | Self::Access(name)
@@ -375,6 +381,7 @@ impl<'a> Key<'a> {
             ordinal::ACCESS => Self::Access(rest.name()?),
             ordinal::PENDING_ACCESS => Self::PendingAccess(rest.name()?),
             ordinal::AUDIT => Self::Audit(rest.number()?),
+            ordinal::INVITATION => Self::Invitation(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),
             ordinal::MEMBER => Self::Member(RoomId(rest.array()?), rest.name()?),
             ordinal::ROSTER => Self::Roster(RoomId(rest.array()?), rest.number()?),

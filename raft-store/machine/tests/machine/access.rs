@@ -63,6 +63,7 @@ fn target() -> impl Strategy<Value = AccessTarget> {
     (prop::sample::select(&SUBJECTS[..]), any::<bool>(), member).prop_map(|(subject, encrypted, member)| AccessTarget {
         subject: subject.parse().unwrap(),
         encrypted,
+        signed: false,
         member,
     })
 }
@@ -81,7 +82,7 @@ proptest! {
 /// The cluster's admin role alone does not allow reading.
 #[test]
 fn an_admin_of_the_cluster_reads_nothing_by_that() {
-    let target = AccessTarget { subject: "a.b".parse().unwrap(), encrypted: false, member: None };
+    let target = AccessTarget { subject: "a.b".parse().unwrap(), encrypted: false, signed: false, member: None };
     let own = AccessRow { role: UserRole::Admin.into(), ..AccessRow::default() };
     let admin = Standing { user: "root".into(), own, of_role: Vec::new() };
     assert!(RIGHTS.iter().all(|&right| decide(right, &target, &admin) == Rule::Nothing));

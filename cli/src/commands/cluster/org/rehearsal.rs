@@ -113,6 +113,7 @@ impl<'a> Rehearsal<'a> {
         let target = AccessTarget {
             subject: subject.parse().map_err(|error| format!("{error}"))?,
             encrypted: room.policy().encrypt,
+            signed: room.policy().sign,
             member: get(&room.members, self.me).map(|role| (*role).into()),
         };
         let role = get(&self.state.users, self.me).and_then(|user| user.role).unwrap_or_default();

@@ -18,6 +18,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Access("@member"), 10),
         (Key::PendingAccess("alice"), 11),
         (Key::Audit(6), 12),
+        (Key::Invitation("bob"), 13),
         (Key::Room(ROOM), 16),
         (Key::Member(ROOM, "alice"), 17),
         (Key::Roster(ROOM, 1), 18),

@@ -1,0 +1,64 @@
+//! The cluster's policy, and the plaintext rooms that exist whatever it says.
+
+use unibus_machine::POLICY_LEVEL;
+use unibus_proto::id::{GroupId, RoomId};
+use unibus_proto::limits::PAGE_MAX;
+use unibus_proto::log::{PolicySet, proposal::Command};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{
+    GetPolicyResponse, ListPlaintextRoomsRequest, ListPlaintextRoomsResponse, PlaintextRoom, RoomPolicy, RosterEvent,
+    SetPolicyRequest, SetPolicyResponse,
+};
+use unibus_raft_store::env::Env;
+
+use crate::service::{Caller, Outcome, Service, check};
+
+impl<E: Env> Service<E> {
+    /// Returns the policy.
+    pub async fn get_policy(&self) -> Outcome<GetPolicyResponse> {
+        self.shards().barrier(GroupId::META).await?;
+        Ok(GetPolicyResponse { policy: self.shards().meta().view(|machine| machine.cluster()?.policy) })
+    }
+
+    /// Replaces the policy.
+    pub async fn set_policy(&self, caller: &Caller, request: SetPolicyRequest) -> Outcome<SetPolicyResponse> {
+        const STEP: &str = "change the cluster's policy";
+        self.check_admin(caller, STEP).await?;
+        let SetPolicyRequest { request_id, policy } = request;
+        check::request_id(&request_id)?;
+        self.enable_level(STEP, POLICY_LEVEL).await?;
+        let set = PolicySet { request_id, policy, actor: caller.actor(), origin: self.origin(caller) };
+        self.shards().propose_and_see(GroupId::META, Command::PolicySet(set)).await?;
+        Ok(SetPolicyResponse {})
+    }
+
+    /// Lists the plaintext rooms in a page of the directory.
+    pub async fn list_plaintext_rooms(
+        &self,
+        caller: &Caller,
+        request: ListPlaintextRoomsRequest,
+    ) -> Outcome<ListPlaintextRoomsResponse> {
+        self.check_admin(caller, "list the plaintext rooms").await?;
+        let after: Option<Subject> = check::page_token(&request.page_token)?;
+        self.shards().barriers(self.shards().ids()).await?;
+        let size = PAGE_MAX as usize;
+        let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), size));
+        let last = page.last().filter(|_| page.len() == size);
+        let next_page_token = last.map_or(String::new(), |(subject, _)| subject.to_string());
+
+        let plaintext = |(subject, room): (Subject, RoomId)| {
+            let policy = self.room_policy(room).filter(|policy| !policy.encrypt)?;
+            Some(PlaintextRoom { subject: subject.to_string(), signed: policy.sign })
+        };
+        Ok(ListPlaintextRoomsResponse { rooms: page.into_iter().filter_map(plaintext).collect(), next_page_token })
+    }
+
+    /// The policy of a room in the directory, also of one that its shard has not created yet.
+    fn room_policy(&self, room: RoomId) -> Option<RoomPolicy> {
+        let entry = self.shards().meta().view(|machine| machine.directory(room))?;
+        match self.shards().group(GroupId(entry.shard)).ok()?.view(|machine| machine.room(room)) {
+            Some(row) => row.policy,
+            None => entry.event?.decode_unverified::<RosterEvent>().ok()?.policy,
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Roster events by which invited users add themselves to a room.
+//!
+//! Members run the same checks on the roster that nodes show them, so every check rests on signed facts: a check of log
+//! time could accept an event here that members refuse. Meta decides whether an invitation has expired or was withdrawn.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::limits::INVITATION_EVENTS_MAX;
+use unibus_proto::row::{GroupRow, RoomRow, RosterRow};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{
+    ActorProof, Reject, RoomInvitation, RoomInvitationProof, RoomRole, RosterEvent, RosterOp, Signed,
+};
+
+use crate::fields::{hash, invalid, parse, reject, require, room_not_found};
+use crate::key::Key;
+use crate::meta::cluster::INVITATIONS_LEVEL;
+use crate::meta::device::verify_bundle;
+use crate::room::{access, closing, roster};
+use crate::rows::{self, Rows};
+use crate::signatures;
+
+/// True if this shard knows invitations. Below their level, it ignores them as older nodes do.
+pub(super) fn is_known<R: Rows>(rows: &R) -> bool {
+    rows::get::<GroupRow>(rows, &Key::Group).is_some_and(|group| group.feature_level >= INVITATIONS_LEVEL)
+}
+
+/// Checks that an admin of the room has invited the actor of an event, and that the invitation is unused.
+pub(super) fn check<R: Rows>(
+    rows: &R,
+    cluster: ClusterId,
+    (id, room): (RoomId, &RoomRow),
+    proof: &RoomInvitationProof,
+    (signed, event): (&Signed, &RosterEvent),
+    actor: &ActorProof,
+) -> Result<(), Reject> {
+    let invitation = verify(cluster, proof)?;
+    let inviter = &invitation.actor_user;
+    let head = hash(&invitation.roster_hash, "roster hash of the invitation")?;
+    let is_of_room =
+        invitation.room_id == id.0[..] && roster::known(rows, id, invitation.roster_height, &head).is_some();
+    require(is_of_room, || room_not_found(id))?;
+    require(!closing::is_closed(room), || closing::room_closed(room))?;
+
+    signatures::verify::<RosterEvent>(cluster, signed, &[&invitation.invitation_key]).map_err(invalid)?;
+    let is_as_invited = event.op() == RosterOp::Add
+        && event.subject_user == invitation.user
+        && event.actor_user == invitation.user
+        && event.role == invitation.role
+        && event.subject_key_fingerprint == sha256(&actor.user_key)[..];
+    require(is_as_invited, || {
+        invalid("roster event: an invitation only lets its user add their own key, in its role")
+    })?;
+
+    let void = |why: &str| reject(ErrorCode::Forbidden, format!("the invitation to {} is void: {why}", room.subject));
+    require(event.created_ms < invitation.expires_ms, || void("it has expired"))?;
+    let access = access::in_room(rows, id, room, inviter);
+    let is_admin = access.member.as_ref().is_some_and(|member| {
+        member.role() == RoomRole::Admin && member.key_fingerprint == sha256(&proof.user_key)[..]
+    });
+    require(is_admin && access.manage, || void(&format!("{inviter} is no longer an admin of the room")))?;
+    require(room.roster_height - invitation.roster_height <= INVITATION_EVENTS_MAX, || {
+        void(&format!("the room has changed more than {INVITATION_EVENTS_MAX} times since"))
+    })?;
+    let is_used = (invitation.roster_height + 1..=room.roster_height)
+        .any(|height| subject_user(rows, id, height).as_ref() == Some(&invitation.user));
+    require(!is_used, || void(&format!("{} has been added to the room or removed from it since", invitation.user)))
+}
+
+/// Checks that a device of the user whom an invitation names as its author has signed it.
+fn verify(cluster: ClusterId, proof: &RoomInvitationProof) -> Result<RoomInvitation, Reject> {
+    let signed = proof.invitation.as_ref().ok_or_else(|| invalid("room invitation: not set"))?;
+    let bundle = proof.bundle.as_ref().ok_or_else(|| invalid("room invitation: no device bundle"))?;
+    let inviter: Handle = parse(&signed.decode_unverified::<RoomInvitation>().map_err(invalid)?.actor_user)?;
+    let device = verify_bundle(cluster, bundle, &inviter, &proof.user_key)?;
+    signatures::verify(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)
+}
+
+/// The user whom the event at a height concerns.
+fn subject_user<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<String> {
+    let event = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?.event?;
+    Some(event.decode_unverified::<RosterEvent>().ok()?.subject_user)
+}
