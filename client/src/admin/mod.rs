@@ -4,5 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod devices;
 pub(crate) mod grants;
+pub(crate) mod invitations;
 pub(crate) mod membership;
+pub(crate) mod policy;
 pub(crate) mod users;

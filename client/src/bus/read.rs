@@ -1,6 +1,6 @@
 //! Reading stored messages by their sequence, and decrypting messages that come from elsewhere.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -248,16 +248,16 @@ async fn open_all(sealer: &Sealer<TokioPlatform>, items: Vec<Item>) -> Result<Ve
     sealer.open_ahead(messages).await;
 
     // A room may become encrypted at any time, so this knowledge does not outlive the call.
-    let mut plaintext_rooms: BTreeSet<RoomId> = BTreeSet::new();
+    let mut plaintext_rooms: BTreeMap<RoomId, Arc<str>> = BTreeMap::new();
     for item in items {
         match item {
-            Item::Message(message) if plaintext_rooms.contains(&message.room_id) => {
+            Item::Message(message) if plaintext_rooms.get(&message.room_id) == Some(&message.subject) => {
                 all.push(Opened { message, refusal: None, is_plain: true });
             }
             Item::Message(message) => {
                 let mut opened = sealer.open(message).await?;
                 if opened.is_plain {
-                    plaintext_rooms.insert(opened.message.room_id);
+                    plaintext_rooms.insert(opened.message.room_id, opened.message.subject.clone());
                 }
                 if opened.refusal.is_some() {
                     opened.message.body = Bytes::new();

@@ -161,8 +161,8 @@ impl Unibus {
         let subject = subject(room)?;
         let user = handle(user)?;
         let sealer = self.keys();
-        let added = match sealer.known(&user).await? {
-            Some(known) => self.client.add_known_member(&subject, &user, role, known.fingerprint).await?,
+        let added = match sealer.fingerprint_of(&user).await? {
+            Some(fingerprint) => self.client.add_known_member(&subject, &user, role, fingerprint).await?,
             None => self.client.add_member(&subject, &user, role).await?,
         };
         let history = Box::pin(sealer.share_history(&subject, &user)).await;

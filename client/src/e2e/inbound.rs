@@ -25,7 +25,7 @@ pub(super) const ALGORITHM: &str = "megolm1";
 
 /// Largest difference between the time in a message that is not stored and this device's clock, in milliseconds;
 /// clocks of hosts should be closer.
-const LIVE_MS: u64 = 5 * 60 * 1_000;
+pub(super) const LIVE_MS: u64 = 5 * 60 * 1_000;
 
 /// An inbound session: opens the messages of one sending device.
 #[derive(Serialize, Deserialize)]

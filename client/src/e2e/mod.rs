@@ -34,7 +34,9 @@ pub use refusal::{Outlook, Refusal};
 pub use rooms::Answer;
 pub use rooms::{AckFuture, Opener, Seals};
 pub use saved_keys::SavedKeys;
-pub use sealer::{BackupStatus, GivenHistory, Opened, Restored, RestoredRoster, Sealer, SharedKeyrings};
+pub use sealer::{
+    BackupStatus, GivenHistory, InvitationTerms, Joined, Opened, Restored, RestoredRoster, Sealer, SharedKeyrings,
+};
 pub use store::KeyStore;
 pub use trust::{Acquaintance, ReplacedKey};
 pub use trust_file::Trust;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use unibus_machine::{Entry, KEYRINGS_LEVEL, Machine, MemoryRows, mutants, uses_keyrings};
+use unibus_machine::{Entry, FEATURE_LEVEL, Machine, MemoryRows, mutants, uses_keyrings};
 use unibus_proto::id::{ClusterId, GroupId, Handle, RoomId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
@@ -68,7 +68,7 @@ impl Roster {
     /// A roster without events.
     pub fn new(room: RoomId, cluster: ClusterId) -> Self {
         let mut machine = Machine::new(GroupId(1), cluster, MemoryRows::default());
-        let level = Command::FeatureLevel(FeatureLevel { level: KEYRINGS_LEVEL });
+        let level = Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL });
         machine.apply(Entry { group: GroupId(1), index: 0, term: 1 }, Proposal { at_ms: 0, command: Some(level) });
         Self {
             room,

@@ -21,7 +21,7 @@ pub(super) const REMEDY: &str = "Nothing was sent. Either a node lies (it is fau
     credentials bundle, set UNIBUS_TRUST='{\"format\":\"unibus.trust.v1\"}' for that command, and give the service the \
     new file as UNIBUS_TRUST_FILE";
 
-/// The content of a trust file: encrypted rooms and their members as a device has seen them, and subjects that must be
+/// The content of a trust file: encrypted and signed rooms and their members as a device has seen them, and subjects that must be
 /// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
@@ -47,6 +47,9 @@ pub(super) struct PinnedRoom {
     anchor: Hash,
     created_ms: u64,
     admins: Vec<Hash>,
+    /// The room is signed plaintext instead of encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    signed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +93,18 @@ impl PinnedRoom {
             anchor: Hash(anchor),
             created_ms: lineage.created_ms,
             admins: lineage.admins.into_iter().map(Hash).collect(),
+            signed: false,
         }
+    }
+
+    /// Says whether the room is signed plaintext instead of encrypted.
+    pub fn signed(self, signed: bool) -> Self {
+        Self { signed, ..self }
+    }
+
+    /// Returns whether the room is signed plaintext instead of encrypted.
+    pub fn is_signed(&self) -> bool {
+        self.signed
     }
 
     /// The room's subject.
@@ -182,7 +196,7 @@ impl Trust {
     /// Pins a room as its roster shows it.
     pub(super) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
         let hashes = (roster.creation().unwrap_or_default(), roster.anchor().unwrap_or_default());
-        self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()));
+        self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()).signed(roster.policy().sign));
     }
 
     /// All pinned rooms.
@@ -268,9 +282,10 @@ impl Trust {
     /// The error for a subject that no longer stands for its pinned room, without proof that an admin wanted that.
     pub(super) fn redirected(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
         let kind = if is_encrypted { "encrypted" } else { "plaintext" };
+        let (pinned_kind, article) = if pinned.signed { ("signed", "a") } else { ("encrypted", "an") };
         let what = format!(
-            "the trust file pins the encrypted room {}, but a node reports the {kind} room {id}, which is not an \
-             encrypted room that one of its admins has created later",
+            "the trust file pins the {pinned_kind} room {}, but a node reports the {kind} room {id}, which is not \
+             {article} {pinned_kind} room that one of its admins has created later",
             pinned.id()
         );
         contradiction(&pinned.subject, &what)

@@ -2,7 +2,7 @@
 //! create them.
 
 use bytes::Bytes;
-use unibus_machine::KEYRINGS_LEVEL;
+use unibus_machine::{KEYRINGS_LEVEL, SIGNED_ROOMS_LEVEL};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -19,7 +19,7 @@ use crate::{Client, Error, ErrorCode, Received};
 
 /// Attempts to sign a change while others change the roster between reading its head and signing; more in a row are a
 /// fault.
-const RESIGNS_MAX: u32 = 16;
+pub(crate) const RESIGNS_MAX: u32 = 16;
 
 /// Names a room by id or by subject.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,6 +114,10 @@ impl RoomSettings {
     pub fn check(&self, before: Option<&v1::Room>) -> Result<(), Error> {
         if self.keyrings == Some(true) && !self.policy.encrypt {
             let message = "a plaintext room has no keys; encrypt the room, or do not ask for keyrings";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        if self.policy.sign && self.policy.encrypt {
+            let message = "only a plaintext room can be signed, as encryption already proves the sender";
             return Err(Error::new(ErrorCode::Invalid, message));
         }
 
@@ -395,6 +399,9 @@ impl<P: Platform> Client<P> {
         if settings.until_acked == Some(true) {
             self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await?;
         }
+        if settings.policy.sign && before.is_none() {
+            self.check_level(step, SIGNED_ROOMS_LEVEL, "verify signed messages").await?;
+        }
         if settings.keyrings == Some(true) {
             self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
         }
@@ -447,7 +454,7 @@ impl<P: Platform> Client<P> {
         Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(id).await?) }))
     }
 
-    async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
+    pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
         let version = self.own_list_version().await?;
         let (identity, cluster) = (self.identity(), self.cluster_id());
         let prove = || (identity.device_id(), identity.actor_proof(cluster));

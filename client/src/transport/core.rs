@@ -66,6 +66,8 @@ enum Kind {
     Read,
     /// Waits for an event, on a connection where it holds up no other call.
     Wait,
+    /// Needs no sign-in, and carries no token.
+    Anonymous,
 }
 
 /// The future answer to one attempt. Boxed, as the compiler cannot see through the generic one.
@@ -175,6 +177,15 @@ impl<P: Platform> Core<P> {
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
         self.typed(self.config.patience, target, Kind::Change, attempt)
+    }
+
+    /// Makes a call without signing in. `attempt` must not use [`Rpc::request`].
+    pub fn call_anonymously<'a, T: Send + 'static>(
+        &'a self,
+        target: &'a Target,
+        attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
+    ) -> BoxFuture<'a, Result<T, Error>> {
+        self.typed(self.config.patience, target, Kind::Anonymous, attempt)
     }
 
     /// Makes a call that waits for an event.
@@ -298,7 +309,10 @@ impl<P: Platform> Core<P> {
     ) -> Attempted<Untyped> {
         let begun = self.platform.now();
         let gives_up = deadline.lock().at().max(begun + ATTEMPT_MIN);
-        let signed_in = timeout(&self.platform, gives_up - begun, self.authorization(node)).await;
+        let signed_in = match kind {
+            Kind::Anonymous => Some(Ok(Authorization::none())),
+            _ => timeout(&self.platform, gives_up - begun, self.authorization(node)).await,
+        };
         let authorization =
             signed_in.unwrap_or_else(|| Err(silent(node, "the sign-in"))).map_err(|error| (0, error))?;
         let generation = authorization.generation;

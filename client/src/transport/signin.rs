@@ -47,6 +47,13 @@ pub(crate) struct Authorization {
     pub renew_at: Duration,
 }
 
+impl Authorization {
+    /// Stands in for the token of a call that has none. Sign-ins are counted from 1 on.
+    pub fn none() -> Self {
+        Self { value: MetadataValue::from_static(""), generation: 0, renew_at: Duration::ZERO }
+    }
+}
+
 #[derive(Clone)]
 struct Current {
     authorization: Authorization,

@@ -26,6 +26,7 @@ mod audience;
 mod backup;
 mod giving;
 mod history;
+mod invitations;
 mod lane;
 mod people;
 mod pins;
@@ -36,6 +37,7 @@ mod recipients;
 mod rosters;
 mod saved;
 mod sharing;
+mod signed;
 mod tickets;
 mod upkeep;
 mod writer;
@@ -43,6 +45,7 @@ mod writer;
 use audience::Audience;
 use publishing::Checked;
 use reading::Absent;
+use signed::{SignedRooms, signed_place};
 use tickets::Tickets;
 use writer::Writer;
 
@@ -50,6 +53,7 @@ pub(crate) use ahead::Ahead;
 pub use backup::{BackupStatus, Restored};
 pub use giving::SharedKeyrings;
 pub use history::GivenHistory;
+pub use invitations::{InvitationTerms, Joined};
 pub use reading::Opened;
 pub use rosters::RestoredRoster;
 
@@ -88,6 +92,7 @@ struct State {
     letters_read_ms: u64,
     /// Subjects of encrypted rooms, with the room that each stood for when it was first seen.
     rooms: BTreeMap<String, RoomId>,
+    signed: SignedRooms,
     /// Rosters that agree with what this device saw before.
     rosters: BTreeMap<RoomId, Roster>,
     /// The anchor of each roster when this program last compared it with the store.
@@ -240,7 +245,20 @@ impl<P: Platform> Sealer<P> {
                 false => self.read_roster(state, id).await?,
             }
         }
+        let is_signed = !is_encrypted && room.policy.is_some_and(|policy| policy.sign);
+        if is_signed && !state.rosters.contains_key(&id) {
+            self.read_roster(state, id).await?;
+        }
+        // A publisher loses nothing if it takes a signed room for another kind, so it is spared the look at the store.
+        let is_checked = is_signed || purpose == Purpose::Read;
+        let was_pinned = is_checked && self.check_signed(state, subject, id, is_signed).await?;
         self.pin(state, subject, id, is_encrypted).await?;
+        if is_signed {
+            if !was_pinned {
+                self.put(&signed_place(subject.as_str()), &id.to_string()).await?;
+            }
+            state.signed.subjects.insert(subject.to_string(), id);
+        }
         Ok(is_encrypted.then_some(id))
     }
 
@@ -259,14 +277,14 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
-    /// Nodes are trusted for rooms that are not encrypted.
+    /// Nodes are trusted for rooms that are neither encrypted nor signed.
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
         state.pass(change.room_id, change.sequence.0);
         if self.is_misbound(&mut state, &change.subject, change.room_id).await? {
             return Ok(Some(Refusal::Misbound));
         }
-        if !state.rooms.contains_key(&*change.subject) {
+        if !state.rooms.contains_key(&*change.subject) && !state.signed.has(&change.subject, change.room_id) {
             return Ok(None);
         }
         let stands = |state: &State| state.rosters.get(&change.room_id).is_some_and(|roster| roster.stands(change));

@@ -8,6 +8,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
+use super::signed::{self, signed_place};
 use super::{Purpose, Sealer, State, rosters};
 use crate::e2e::Trust;
 use crate::e2e::roster::{Lineage, Roster};
@@ -27,9 +28,12 @@ pub(super) fn room_place(subject: &str) -> String {
 /// The pins of all rooms that the store knows.
 fn stored_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
     let mut pins = Vec::new();
-    for place in records.names(PLACES)? {
-        let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
-        pins.extend(rosters::pin_of(records, &place[PLACES.len()..], room)?);
+    for prefix in [PLACES, signed::PLACES] {
+        for place in records.names(prefix)? {
+            let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
+            let pin = rosters::pin_of(records, &place[prefix.len()..], room)?;
+            pins.extend(pin.map(|pin| pin.signed(prefix == signed::PLACES)));
+        }
     }
     Ok(pins)
 }
@@ -102,7 +106,8 @@ impl<P: Platform> Sealer<P> {
         trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
         let Some(pinned) = trust.room(subject) else { return Ok(()) };
         // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any room.
-        let agrees = is_encrypted
+        let is_signed = state.rosters.get(&id).is_some_and(|roster| roster.policy().sign);
+        let agrees = (is_encrypted || (pinned.is_signed() && is_signed))
             && (pinned.id() == id || self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?);
         if agrees { Ok(()) } else { Err(Trust::redirected(pinned, id, is_encrypted)) }
     }
@@ -132,7 +137,13 @@ impl<P: Platform> Sealer<P> {
     /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
     /// later. A former member is not shown the removal. A room that a restore has lost is forgotten too. Returns whether
     /// the room was forgotten.
-    async fn replace(&self, state: &mut State, subject: &str, old: RoomId, new: RoomId) -> Result<bool, Error> {
+    pub(super) async fn replace(
+        &self,
+        state: &mut State,
+        subject: &str,
+        old: RoomId,
+        new: RoomId,
+    ) -> Result<bool, Error> {
         let mut is_replaced = self.is_removed(state, old).await?;
         if !is_replaced && let Some(lineage) = self.read(|records| rosters::lineage(records, old)).await? {
             is_replaced = self.is_successor(state, subject, new, &lineage).await?;
@@ -148,14 +159,17 @@ impl<P: Platform> Sealer<P> {
     pub(super) async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<(), Error> {
         self.change(|records| {
             // Another program of this device may have pinned the successor already.
-            if records.get::<String>(&room_place(subject))? == Some(room.to_string()) {
-                records.remove(&room_place(subject));
+            for place in [room_place(subject), signed_place(subject)] {
+                if records.get::<String>(&place)? == Some(room.to_string()) {
+                    records.remove(&place);
+                }
             }
             rosters::forget(records, room);
             Ok(())
         })
         .await?;
         state.rooms.remove(subject);
+        state.signed.subjects.remove(subject);
         self.retire_unless_for(room, None);
         Ok(())
     }
@@ -182,7 +196,7 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Makes a trust file that pins all encrypted rooms of this device's user, and their members, as this device sees
+    /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this device sees
     /// them now. It keeps the rules of this sealer's own trust file.
     pub async fn export_trust(&self) -> Result<Trust, Error> {
         let rooms = self.client.list_rooms(None).await?;
@@ -202,12 +216,12 @@ impl<P: Platform> Sealer<P> {
         self.export(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
-    /// Pins the encrypted ones among `rooms`, and keeps the known pins of the subjects that are `is_wanted`.
+    /// Pins the encrypted and signed ones among `rooms`, and keeps the known pins of the subjects that are `is_wanted`.
     async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.renewed(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
         for room in rooms {
-            let Some((id, state)) = self.listed_room(room).await? else { continue };
+            let Some((id, state)) = self.pinned_room(room).await? else { continue };
             trust.pin_room(id, &state.rosters[&id]);
             for (user, fingerprint) in state.rosters[&id].members() {
                 pinned_keys.entry(user).or_default().push(fingerprint);
@@ -239,11 +253,19 @@ impl<P: Platform> Sealer<P> {
     /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
     /// encrypted, or this user has lost it since the listing.
     pub(super) async fn listed_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
+        Ok(self.pinned_room(room).await?.filter(|(_, state)| state.signed.subjects.is_empty()))
+    }
+
+    /// Like [`listed_room`](Self::listed_room), also for a signed room.
+    pub(super) async fn pinned_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
         let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
         let mut state = State::default();
         match self.verify_room(&mut state, &subject, room, Purpose::Read).await {
             Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
-            verified => Ok(verified?.map(|id| (id, state))),
+            verified => {
+                let id = verified?.or(state.signed.subjects.get(room.subject.as_str()).copied());
+                Ok(id.map(|id| (id, state)))
+            }
         }
     }
 }

@@ -41,7 +41,7 @@ pub struct Opened {
     pub message: Received,
     /// The reason why it could not be opened.
     pub refusal: Option<Refusal>,
-    /// Its room is not encrypted, and the message is unchanged.
+    /// Its room is neither encrypted nor signed, and the message is unchanged.
     pub is_plain: bool,
 }
 
@@ -107,11 +107,15 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged.
+    /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged, except that a
+    /// signature is verified and taken off.
     pub async fn open(&self, message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
         if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
+        }
+        if state.signed.has(&message.subject, message.room_id) {
+            return self.open_signed(&mut state, message).await;
         }
         if !state.rooms.contains_key(&*message.subject) {
             drop(state);
@@ -122,6 +126,10 @@ impl<P: Platform> Sealer<P> {
                 Ok(room) => {
                     let room = Room { room_id: message.room_id.to_bytes(), ..room };
                     if self.resolve_for(&subject, &room, Purpose::Read).await?.is_none() {
+                        let mut state = self.state.lock().await;
+                        if room.policy.is_some_and(|policy| policy.sign) {
+                            return self.open_signed(&mut state, message).await;
+                        }
                         return Ok(Opened { message, refusal: None, is_plain: true });
                     }
                 }

@@ -98,7 +98,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Adds the events that follow a roster. After a restore it replaces the roster, but only by a complete one.
-    async fn fetch_events(
+    pub(super) async fn fetch_events(
         &self,
         room: RoomId,
         roster: &mut Roster,

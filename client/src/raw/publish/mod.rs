@@ -19,6 +19,7 @@ mod lane;
 mod lookup;
 mod message;
 mod resume;
+mod signer;
 pub(crate) mod unsealed;
 mod window;
 
@@ -53,6 +54,7 @@ use actor::{Actor, Producer};
 use earlier::{AHEAD, Earlier};
 use ephemeral::EphemeralActor;
 use inbox::inbox;
+use signer::Signer;
 use unsealed::Unsealed;
 
 /// The answer to a message: it was stored, fsynced on a majority of the shard's voters, or sent if the room is
@@ -262,7 +264,9 @@ impl<P: Platform> PublisherBuilder<P> {
             let actor = Actor::new(core, room_id, GroupId(room.shard), producer, self.patience, inbox);
             platform.spawn(Box::pin(actor.run()));
         }
+        let is_signed = room.policy.is_some_and(|policy| policy.sign);
         Ok(Publisher {
+            signer: is_signed.then(|| Box::new(Signer::new(&self.client, room_id))),
             knows_ids: AtomicBool::new(room.feature_level >= IDS_LEVEL),
             room,
             published_before: point.published(first) - earlier.refused,
@@ -284,6 +288,7 @@ impl<P: Platform> PublisherBuilder<P> {
 pub struct Publisher {
     room: v1::Room,
     knows_ids: AtomicBool,
+    signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
     published_before: u64,
     last_before: Option<Seen>,
@@ -334,7 +339,10 @@ impl Publisher {
         self.enqueue_outgoing(message.into().into()).await
     }
 
-    pub(crate) async fn enqueue_outgoing(&self, outgoing: Outgoing) -> Result<Receipt, Error> {
+    pub(crate) async fn enqueue_outgoing(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
+        if let Some(signer) = &self.signer {
+            signer.sign(&mut outgoing.message);
+        }
         outgoing.check()?;
         self.feed.enqueue(outgoing, trace::current()).await
     }

@@ -1,0 +1,136 @@
+//! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
+//! needs verified rosters.
+
+use unibus_machine::INVITATIONS_LEVEL;
+use unibus_proto::files::InvitationToken;
+use unibus_proto::id::Handle;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
+use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, RosterEvent, RosterOp, Signed};
+
+use crate::raw::rooms::RESIGNS_MAX;
+use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode};
+
+unary!(
+    invitation_create,
+    InvitationServiceClient,
+    create_invitation,
+    v1::CreateInvitationRequest,
+    v1::CreateInvitationResponse
+);
+unary!(
+    read invitations_page,
+    InvitationServiceClient,
+    list_invitations,
+    v1::ListInvitationsRequest,
+    v1::ListInvitationsResponse
+);
+unary!(
+    read invitation_get,
+    InvitationServiceClient,
+    get_invitation,
+    v1::GetInvitationRequest,
+    v1::GetInvitationResponse
+);
+unary!(
+    invitation_withdraw,
+    InvitationServiceClient,
+    withdraw_invitation,
+    v1::WithdrawInvitationRequest,
+    v1::WithdrawInvitationResponse
+);
+
+impl<P: Platform> Client<P> {
+    /// All invitations by handle, as nodes report them. Needs the cluster's admin role.
+    pub async fn list_invitations(&self) -> Result<Vec<v1::StoredInvitation>, Error> {
+        let mut invitations = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let request = v1::ListInvitationsRequest { page_token };
+            let page = self.core.invitations_page(&self.core.target(Target::Any), request).await?;
+            invitations.extend(page.invitations);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(invitations);
+            }
+        }
+    }
+
+    /// Makes this client's identity the user whom a token invites. It is the first call of that identity, and can be
+    /// repeated with it, so save the identity before. [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms) follows.
+    pub async fn accept_invitation(&self, token: &InvitationToken) -> Result<(), Error> {
+        let identity = self.identity();
+        let user_signer = identity.user_signer().filter(|_| identity.handle == token.user).ok_or_else(|| {
+            let message = format!("accept an invitation: expected an identity of {} with its user key", token.user);
+            Error::new(ErrorCode::Invalid, message)
+        })?;
+        let acceptance =
+            Acceptance { user: token.user.to_string(), user_key: identity.user_key.as_bytes().to_vec().into() };
+        let acceptance = Signed::sign(token.cluster, &acceptance, &[&token.key, user_signer]);
+        let attempt = |rpc: Rpc| -> CallFuture<_> {
+            let request = v1::AcceptInvitationRequest { acceptance: Some(acceptance.clone()) };
+            Box::pin(async move { InvitationServiceClient::new(rpc.channel).accept_invitation(request).await })
+        };
+        self.core.call_anonymously(&self.core.target(Target::Any), attempt).await.map(drop)
+    }
+
+    pub(crate) async fn create_invitation(&self, invitation: Signed) -> Result<(), Error> {
+        self.check_level("invite a user", INVITATIONS_LEVEL, "keep invitations").await?;
+        let actor = Some(self.identity().actor_proof(self.cluster_id()));
+        let request =
+            v1::CreateInvitationRequest { request_id: self.request_id(), invitation: Some(invitation), actor };
+        self.core.invitation_create(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    pub(crate) async fn invitation_of(&self, user: &Handle) -> Result<v1::GetInvitationResponse, Error> {
+        let request = v1::GetInvitationRequest { user: user.to_string() };
+        self.core.invitation_get(&self.core.target(Target::Any), request).await
+    }
+
+    pub(crate) async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
+        let request = v1::WithdrawInvitationRequest { request_id: self.request_id(), user: user.to_string() };
+        self.core.invitation_withdraw(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// Adds this user to the room of an invitation, unless the user is a member already.
+    pub(crate) async fn add_invited(
+        &self,
+        token: &InvitationToken,
+        invitation: &RoomInvitation,
+        proof: RoomInvitationProof,
+    ) -> Result<(), Error> {
+        let identity = self.identity();
+        let mut resigns = 0;
+        loop {
+            let heads = self.invitation_of(&identity.handle).await?.heads;
+            let head = heads.into_iter().find(|head| head.room_id == invitation.room_id).ok_or_else(|| {
+                let message = format!("the room was removed, or {} is no longer its admin", invitation.actor_user);
+                Error::new(ErrorCode::RoomNotFound, message)
+            })?;
+            if head.is_member {
+                return Ok(());
+            }
+            let event = RosterEvent {
+                room_id: head.room_id,
+                height: head.height.saturating_add(1),
+                previous_hash: head.hash,
+                op: RosterOp::Add.into(),
+                subject_user: identity.handle.to_string(),
+                subject_key_fingerprint: sha256(identity.user_key.as_bytes()).to_vec().into(),
+                role: invitation.role,
+                invitation: Some(Box::new(proof.clone())),
+                ..RosterEvent::default()
+            };
+            let (mut event, actor) = self.sign_event(event).await?;
+            event.add_signature::<RosterEvent>(token.cluster, &token.key);
+            let request = v1::AppendRosterRequest { event: Some(event), actor: Some(actor) };
+            match self.core.append_roster(&self.core.target(Target::Any), request).await {
+                Err(error) if error.code == ErrorCode::SequenceMismatch && resigns < RESIGNS_MAX => resigns += 1,
+                answer => return answer.map(drop),
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The cluster's policy, and the checks of how closed the cluster is.
+
+use unibus_machine::POLICY_LEVEL;
+use unibus_proto::files::Identity;
+use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
+use unibus_proto::v1::policy_service_client::PolicyServiceClient;
+use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};
+
+use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::{Platform, random};
+use crate::{Client, Error, ErrorCode};
+
+unary!(read policy_get, PolicyServiceClient, get_policy, v1::GetPolicyRequest, v1::GetPolicyResponse);
+unary!(policy_set, PolicyServiceClient, set_policy, v1::SetPolicyRequest, v1::SetPolicyResponse);
+unary!(
+    read plaintext_page,
+    PolicyServiceClient,
+    list_plaintext_rooms,
+    v1::ListPlaintextRoomsRequest,
+    v1::ListPlaintextRoomsResponse
+);
+
+impl<P: Platform> Client<P> {
+    /// The cluster's policy.
+    pub async fn policy(&self) -> Result<ClusterPolicy, Error> {
+        let answer = self.core.policy_get(&self.core.target(Target::Any), v1::GetPolicyRequest {}).await?;
+        Ok(answer.policy.unwrap_or_default())
+    }
+
+    /// Replaces the cluster's policy. It decides on new rooms only. Needs the cluster's admin role.
+    pub async fn set_policy(&self, policy: ClusterPolicy) -> Result<(), Error> {
+        self.check_level("change the policy", POLICY_LEVEL, "keep a policy").await?;
+        let request = v1::SetPolicyRequest { request_id: self.request_id(), policy: Some(policy) };
+        self.core.policy_set(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// All plaintext rooms by subject, also those that the caller may not read. Needs the cluster's admin role.
+    pub async fn plaintext_rooms(&self) -> Result<Vec<v1::PlaintextRoom>, Error> {
+        let mut rooms = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let request = v1::ListPlaintextRoomsRequest { page_token };
+            let page = self.core.plaintext_page(&self.core.target(Target::Any), request).await?;
+            rooms.extend(page.rooms);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(rooms);
+            }
+        }
+    }
+
+    /// Returns whether the node at an address refuses a call without a token, a sign-in with a new name, and a sign-in
+    /// with this user's name and a new key. Any other error means that the node has not said.
+    pub async fn refuses_strangers(&self, address: &str) -> Result<bool, Error> {
+        let is_refused = |answer: Result<(), Error>| match answer {
+            Ok(()) => Ok(false),
+            Err(error) if is_refusal(error.code) => Ok(true),
+            Err(error) => Err(error),
+        };
+        let platform = &self.core.platform;
+        let stranger = |handle| {
+            let fill = |bytes: &mut [u8]| platform.fill_random(bytes);
+            let identity = Identity::generate(handle, DeviceKind::Service, platform.wall_ms(), fill);
+            Self::unconnected(platform.clone(), self.core.config.clone().pinned(Some(address.into())), identity)
+        };
+        let name = format!("posture-check-{}", hex::encode(random::<_, 8>(platform)));
+        let unknown = stranger(name.parse().expect("words, hyphens and hexadecimal digits are a handle"));
+        let impostor = stranger(self.identity().handle.clone());
+
+        let without_token = |rpc: Rpc| -> CallFuture<_> {
+            Box::pin(
+                async move { ClusterServiceClient::new(rpc.channel).get_topology(v1::GetTopologyRequest {}).await },
+            )
+        };
+        let target = unknown.core.target(Target::Any);
+        Ok(is_refused(unknown.core.call_anonymously(&target, without_token).await.map(drop))?
+            && is_refused(unknown.who_am_i().await.map(drop))?
+            && is_refused(impostor.who_am_i().await.map(drop))?)
+    }
+}
+
+/// Returns whether a code refuses a stranger. A device that the user's key has not signed is `INVALID`.
+fn is_refusal(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::DeviceNotFound | ErrorCode::Invalid)
+}
