@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use unibus_client::{ProfileChoice as Source, Profiles, learnt_path};
 use unibus_proto::files::{FileError, Profile, config_dir, profile_path};
+use unibus_proto::id::ClusterId;
 
 use crate::exit::{Failure, Result};
 
@@ -47,6 +48,11 @@ impl Store {
     /// The file of a profile.
     pub fn path(&self, name: &str) -> PathBuf {
         profile_path(&self.dir, name)
+    }
+
+    /// The folder for the identities that `join` creates for a cluster.
+    pub fn folder_of(&self, cluster: ClusterId) -> PathBuf {
+        self.dir.join("clusters").join(cluster.to_string())
     }
 
     /// The names of all profiles, sorted.

@@ -9,9 +9,11 @@ mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]
 mod forms;
 mod gate;
+mod invitations;
 mod live;
 mod node;
 mod offline;
 mod org;
+mod plaintext;
 mod queues;
 mod steps;

@@ -38,7 +38,8 @@ pub struct BenchCommon {
     #[arg(long, value_name = "SUBJECT")]
     pub room: Option<Subject>,
 
-    /// Measure encrypted rooms: this program encrypts and decrypts each message, as any other client does
+    /// Measure encrypted rooms: this program encrypts and decrypts each message, as any other client does. This is
+    /// the default where the cluster's policy forbids plaintext rooms
     #[arg(long)]
     pub encrypted: bool,
 

@@ -14,8 +14,8 @@ use crate::parse::{self, Bounds};
 /// reads them back, and prints the latency of each step. With `--encrypted`, the test room is not removed afterwards,
 /// but `room list` hides it. Exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
 ///
-/// The subcommands `check room`, `check consumer`, `check node` and `check cert` are for monitoring systems, and
-/// publish no messages. Like a Nagios plugin, each prints one line with the status and the measured values, and exits
+/// The subcommands `check room`, `check consumer`, `check node`, `check cert` and `check posture` are for monitoring
+/// systems, and publish no messages. Like a Nagios plugin, each prints one line with the status and the measured values, and exits
 /// with 0 (ok), 1 (warning), 2 (critical) or 3 (unknown).
 ///
 /// With --loop, the check publishes and receives continuously, so that you can test failover by stopping and starting
@@ -35,7 +35,8 @@ pub struct CheckArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub count: u32,
 
-    /// Use an encrypted room, to test encryption and decryption as well
+    /// Use an encrypted room, to test encryption and decryption as well. This is the default where the cluster's policy
+    /// forbids plaintext rooms
     #[arg(long)]
     pub encrypted: bool,
 
@@ -151,6 +152,18 @@ pub enum Probe {
         #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::bounds_of(parse::number))]
         days: Bounds<u64>,
     },
+    /// Checks that each node refuses strangers, and lists the plaintext rooms (cluster admins only)
+    ///
+    /// The command calls the client port of each node of this cluster without signing in, as an unknown user, and with
+    /// your name but another key. The result is critical if a node serves any of them. It is a warning if a node does not
+    /// answer, or if a plaintext room exists that the cluster's policy would not let anybody create.
+    #[command(
+        before_help = "Examples:
+  unibusctl check posture
+  unibusctl check posture --json",
+        after_help = "Next: unibusctl policy plaintext forbid"
+    )]
+    Posture,
 }
 
 impl CheckArgs {

@@ -16,11 +16,13 @@ mod device;
 mod gate;
 mod grant;
 mod group;
+mod invitation;
 mod key;
 mod mcp;
 mod node;
 mod org;
 mod people;
+mod policy;
 mod publish;
 mod request;
 mod room;
@@ -58,6 +60,7 @@ pub use device::{AboutArgs, DeviceArgs, DeviceCommand, IdentityCommand, Identity
 pub use gate::{GateArgs, GateCommand};
 pub use grant::{AuthCommand, GrantArgs, GrantCommand, RightArg};
 pub use group::{ConfigCommand, GroupCommand, VerifyArgs};
+pub use invitation::{InvitationCommand, InviteArgs, JoinArgs};
 pub use key::{KeyBackupCommand, KeyCommand};
 pub use mcp::McpArgs;
 pub use node::{JoinTokenArgs, JoinTokenCommand, NodeArgs, NodeCommand};
@@ -65,6 +68,7 @@ pub use org::{ApplyArgs, Removal};
 #[cfg(test)]
 pub use people::RoleArg;
 pub use people::{UserAddArgs, UserCommand};
+pub use policy::{PlaintextCommand, PolicyCommand};
 pub use publish::{IdScope, PubArgs};
 pub use request::{ReplyArgs, RequestArgs};
 pub use room::{MemberCommand, RetainArgs, RoomCommand};
@@ -217,11 +221,14 @@ pub enum Command {
         subcommand,
         before_help = "Examples:
   unibusctl user add bob --key bob.pub
+  unibusctl user invite bob --room team.chat
   unibusctl user list
   unibusctl user revoke bob",
         after_help = "Next: unibusctl room member add SUBJECT USER --role reader"
     )]
     User(UserCommand),
+    #[allow(missing_docs)]
+    Join(JoinArgs),
     /// Creates users for services, with credentials that need no profile and no disk
     #[command(
         subcommand,
@@ -304,6 +311,15 @@ pub enum Command {
     Check(CheckArgs),
     #[allow(missing_docs)]
     Verify(VerifyArgs),
+    /// Shows and changes the cluster's policy, which can forbid plaintext rooms
+    #[command(
+        subcommand,
+        before_help = "Examples:
+  unibusctl policy show
+  unibusctl policy plaintext forbid --except 'metrics.>'",
+        after_help = "Next: unibusctl check posture"
+    )]
+    Policy(PolicyCommand),
     /// Shows and verifies the audit log, a hash-chained record of admin actions
     #[command(
         subcommand,
@@ -425,6 +441,7 @@ Rooms:
   room         Manages rooms and their members
 People:
   user         Manages the users who may sign in to the cluster
+  join         Becomes a user with an invitation, and creates your identity, profile and trust file
   service      Creates users for services, with credentials that need no profile and no disk
   grant        Manages grants: access rights on all unencrypted rooms whose names match a filter
   auth         Checks rights: who may do what, and why
@@ -438,6 +455,7 @@ Cluster:
   top          Shows nodes, rooms, consumers and connected users, the busiest first
   check        Tests that the cluster works by signing in, publishing and receiving messages
   verify       Checks that all nodes hold the same data
+  policy       Shows and changes the cluster's policy, which can forbid plaintext rooms
   audit        Shows and verifies the audit log, a hash-chained record of admin actions
   export       Prints the cluster's users, grants, rooms, members and your consumers as TOML
   apply        Updates users, grants, rooms, members and your consumers to match a file

@@ -6,11 +6,22 @@ use clap::{Subcommand, ValueEnum};
 use unibus_proto::id::Handle;
 use unibus_proto::v1::UserRole;
 
+use super::{InvitationCommand, InviteArgs};
+
 /// Commands of `user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     #[allow(missing_docs)]
     Add(UserAddArgs),
+    #[allow(missing_docs)]
+    Invite(InviteArgs),
+    /// Lists and withdraws invitations
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  unibusctl user invitation list\n  unibusctl user invitation withdraw bob",
+        after_help = "Next: unibusctl user list"
+    )]
+    Invitation(InvitationCommand),
     /// Lists the users
     #[command(
         before_help = "Examples:\n  unibusctl user list\n  unibusctl user list --json",

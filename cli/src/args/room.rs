@@ -24,6 +24,7 @@ pub enum RoomCommand {
   unibusctl room create team.notes --share-history
   unibusctl room create team.board --forward-secret
   unibusctl room create ops.dpkg --plaintext
+  unibusctl room create ops.releases --plaintext --sign
   unibusctl room create ops.metrics --plaintext --retain-age 7d --retain-bytes 1GiB
   unibusctl room create jobs.in --retain work             # deletes acknowledged messages
   unibusctl room create live.cpu --plaintext --ephemeral
@@ -37,6 +38,10 @@ pub enum RoomCommand {
         /// Turn off end-to-end encryption, so that the nodes can read the messages
         #[arg(long)]
         plaintext: bool,
+        /// Have each message of a plaintext room signed by its sender, so that the nodes can read it but cannot forge or
+        /// alter it. Only members can publish. This cannot be changed later
+        #[arg(long, requires = "plaintext")]
+        sign: bool,
         /// Store no messages; deliver each one at most once, to the current subscribers only. This cannot be changed
         /// later
         #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages"])]

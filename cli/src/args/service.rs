@@ -55,7 +55,7 @@ pub struct Membership {
     pub role: RoomRole,
 }
 
-fn membership(text: &str) -> Result<Membership, String> {
+pub(super) fn membership(text: &str) -> Result<Membership, String> {
     let (subject, role) = text.split_once(':').unwrap_or((text, "member"));
     let role = RoomRoleArg::from_str(role, false)
         .map_err(|_| format!("found the role {role:?}, expected reader, member or admin"))?;

@@ -12,10 +12,10 @@ use unibus_client::in_trace;
 use crate::args::{self, Cli, Command, CompletionsArgs, ManArgs};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
-use cluster::{audit, backup, cert, check, config, group, node, org, status, top, verify};
+use cluster::{audit, backup, cert, check, config, group, node, org, policy, status, top, verify};
 pub use messages::program::watchdog;
 use messages::{agent, blob, consume, consumer, explain, gate, mcp, publish, request, subscribe};
-use people::{device, grant, identity, key, service, trust, user};
+use people::{device, grant, identity, join, key, service, trust, user};
 use rooms::room;
 use tools::{bench, profile, support_bundle};
 
@@ -48,6 +48,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Agent(command) => agent::run(command, global, out).await?,
         Command::Room(command) => room::run(command, global, out).await?,
         Command::User(command) => return user::run(command, global, out).await,
+        Command::Join(args) => return Box::pin(join::run(args, global, out)).await,
         Command::Service(command) => Box::pin(service::run(command, global, out)).await?,
         Command::Grant(command) => return grant::run(command, global, out).await,
         Command::Auth(command) => return grant::explain(command, global, out).await,
@@ -61,6 +62,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Top(args) => top::run(args, global, out).await?,
         Command::Check(args) => return Ok(check::run(args, global, out).await),
         Command::Verify(_) => return verify::run(global, out).await,
+        Command::Policy(command) => policy::run(command, global, out).await?,
         Command::Audit(command) => audit::run(command, global, out).await?,
         Command::Export { all_settings } => org::export(*all_settings, global, out).await?,
         Command::Apply(args) => return org::apply(args, global, out).await,

@@ -157,7 +157,7 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
     let client = Session::open(global, out)?.client;
     steps.time("connect and sign in", async { client.who_am_i().await.during("sign in") }).await?;
     let room = CheckRoom { is_encrypted: args.encrypted, is_loop: false };
-    let subject = steps.time("room", ensure_room(&client, room)).await?;
+    let (subject, room) = steps.time("room", ensure_room(&client, room)).await?;
     // The first publisher of a room prepares the device's keys, so the second one shows the cost of opening alone.
     steps.time("keys", publisher(&client, &subject, |publisher| publisher)).await?;
     let publisher = steps.time("publisher", publisher(&client, &subject, |publisher| publisher)).await?;
@@ -177,14 +177,29 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
     }
     steps.done.push(("slowest acknowledgement (fsynced on a majority)", stored));
     steps.done.push(("slowest message, round trip", received));
-    if !args.encrypted {
+    if !room.is_encrypted {
         own_rooms::remove(&client, &subject).await;
     }
     Ok(latencies)
 }
 
+/// Returns the room of this device's checks: the wanted kind, or an encrypted one if the cluster forbids plaintext.
+pub async fn ensure_room(client: &Client, wanted: CheckRoom) -> Result<(Subject, CheckRoom)> {
+    let failure = match create_or_bound(client, wanted).await {
+        Ok(subject) => return Ok((subject, wanted)),
+        Err(failure) => failure,
+    };
+    let subject = wanted.subject(client.identity().device_id());
+    let may_be_policy = !wanted.is_encrypted && failure.code == ErrorCode::Forbidden.as_str();
+    if !may_be_policy || !own_rooms::must_encrypt(client, &[subject]).await? {
+        return Err(failure);
+    }
+    let encrypted = CheckRoom { is_encrypted: true, ..wanted };
+    Ok((create_or_bound(client, encrypted).await?, encrypted))
+}
+
 /// Creates the room of this device's checks on the first run, and limits an existing one that keeps everything.
-pub async fn ensure_room(client: &Client, room: CheckRoom) -> Result<Subject> {
+async fn create_or_bound(client: &Client, room: CheckRoom) -> Result<Subject> {
     let (subject, policy) = (room.subject(client.identity().device_id()), room.policy());
     match client.room(&subject).await {
         Ok(found) if is_unbounded(&found) => {}

@@ -82,7 +82,7 @@ struct Watch {
 impl Watch {
     async fn start(client: Client, encrypted: bool, patience: Duration, out: Output) -> Result<Self> {
         let events = client.events();
-        let subject = ensure_room(&client, CheckRoom { is_encrypted: encrypted, is_loop: true }).await?;
+        let (subject, _) = ensure_room(&client, CheckRoom { is_encrypted: encrypted, is_loop: true }).await?;
         let publisher = publisher(&client, &subject, |publisher| publisher.patience(patience)).await?;
         let run = publisher.resume_point().producer().to_string();
         let bus = bus(client)?;

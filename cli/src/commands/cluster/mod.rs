@@ -10,6 +10,8 @@ pub mod group;
 pub mod join_token;
 pub mod node;
 pub mod org;
+pub mod policy;
+mod posture;
 pub mod probe;
 pub mod restore_notice;
 mod signer;

@@ -37,14 +37,16 @@ pub async fn run(probe: &Probe, global: &Global, out: Output) -> Result<Verdict>
             node(&nodes, which.as_deref())?
         }
         Probe::Cert { days } => cert(&client.status(None).await.during("check cert")?.nodes, *days)?,
+        Probe::Posture => Box::pin(super::posture::run(&client)).await?,
     };
-    let Found { verdict, message, figures, mut value } = found;
+    let Found { verdict, message, figures, mut value, details } = found;
     if out.json {
         value["status"] = verdict.json();
         value["message"] = message.into();
         out.object(schema(probe), value)?;
     } else {
         out.line(&format!("{}: {message}{}", verdict.word(), performance(&figures)))?;
+        details.iter().try_for_each(|line| out.line(line))?;
     }
     Ok(verdict)
 }
@@ -56,19 +58,22 @@ pub fn schema(probe: &Probe) -> &'static str {
         Probe::Consumer { .. } => "check_consumer",
         Probe::Node { .. } => "check_node",
         Probe::Cert { .. } => "check_cert",
+        Probe::Posture => "check_posture",
     }
 }
 
 /// The result of a probe.
-struct Found {
-    verdict: Verdict,
-    message: String,
-    figures: Vec<Figure>,
-    value: Value,
+pub(super) struct Found {
+    pub verdict: Verdict,
+    pub message: String,
+    pub figures: Vec<Figure>,
+    pub value: Value,
+    /// Further lines for people.
+    pub details: Vec<String>,
 }
 
 /// A measured value with its bounds, as Nagios takes it: `'label'=value;warning;critical`.
-struct Figure {
+pub(super) struct Figure {
     label: String,
     value: u64,
     /// `s`, `ms`, `us`, `B` or nothing.
@@ -77,7 +82,7 @@ struct Figure {
 }
 
 impl Figure {
-    fn new(label: impl Into<String>, value: u64, unit: &'static str) -> Self {
+    pub fn new(label: impl Into<String>, value: u64, unit: &'static str) -> Self {
         Self { label: label.into(), value, unit, bounds: None }
     }
 
@@ -139,7 +144,7 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         let message = format!(
             "cannot tell when room {subject} got its last message, because retention has deleted all its messages"
         );
-        return Found { verdict: Verdict::Critical, message, figures: Vec::new(), value };
+        return Found { verdict: Verdict::Critical, message, figures: Vec::new(), value, details: Vec::new() };
     };
     let silent = Duration::from_millis(now_ms.saturating_sub(since));
     let verdict = Verdict::of(silent, silent_for.warning.unwrap_or(silent_for.critical), silent_for.critical);
@@ -148,7 +153,7 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         None => format!("{subject} has had no message since it was created {} ago", human(silent)),
     };
     let figure = Figure::new("silent", silent.as_secs(), "s").within(Some(seconds(silent_for)));
-    Found { verdict, message, figures: vec![figure], value }
+    Found { verdict, message, figures: vec![figure], value, details: Vec::new() }
 }
 
 /// The bounds of a consumer.
@@ -255,7 +260,7 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         "oldest_s": age.as_secs(),
     });
     let verdict = figures.iter().map(Figure::verdict).max().unwrap_or(Verdict::Ok);
-    Found { verdict, message, figures, value }
+    Found { verdict, message, figures, value, details: Vec::new() }
 }
 
 fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
@@ -292,7 +297,7 @@ fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
         })
     };
     let value = json!({ "nodes": chosen.iter().zip(&states).map(describe).collect::<Vec<_>>() });
-    Ok(Found { verdict, message, figures: figures.collect(), value })
+    Ok(Found { verdict, message, figures: figures.collect(), value, details: Vec::new() })
 }
 
 /// The verdict on a node, with the reason.
@@ -339,7 +344,7 @@ fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
     });
     let describe = |(node, it, left): (&NodeStatus, &unibus_proto::v1::NodeCertificate, u64)| json!({ "node": node.name, "port": it.port, "ends": rfc3339(it.expires_ms), "days_left": left });
     let value = json!({ "certificates": all.clone().map(describe).collect::<Vec<_>>(), "not_known": silent });
-    Ok(Found { verdict, message, figures: figures.collect(), value })
+    Ok(Found { verdict, message, figures: figures.collect(), value, details: Vec::new() })
 }
 
 #[cfg(test)]

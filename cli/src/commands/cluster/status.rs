@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_client::Client;
 use unibus_proto::id::GroupId;
-use unibus_proto::v1::{GetStatusResponse, LinkStatus, NodeStatus};
+use unibus_proto::v1::{ClusterPolicy, GetStatusResponse, LinkStatus, NodeStatus};
 
+use super::policy;
 use crate::args::{Global, StatusArgs};
 use crate::commands::rooms::room::hex;
 use crate::exit::{Exit, Failure, Result};
@@ -20,6 +21,8 @@ use crate::time::{human, now_ms, rfc3339};
 const LOOK: Duration = Duration::from_millis(300);
 /// Interval at which `--wait` tells that nothing has changed.
 const TELL_EVERY: Duration = Duration::from_secs(5);
+/// Time limit for listing the plaintext rooms, which must not hold up the status.
+const LIST_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Runs `status`.
 pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> {
@@ -31,7 +34,10 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
         };
     }
     if !args.watch {
-        return print(&fetch(&client).await?, args, out);
+        let status = fetch(&client).await?;
+        print(&status, args, out)?;
+        tell_of_plaintext(&client, &status, out).await;
+        return Ok(());
     }
     tokio::select! {
         ended = watch(&client, args, out) => ended,
@@ -41,6 +47,21 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
 
 async fn fetch(client: &Client) -> Result<GetStatusResponse> {
     client.status(None).await.during("status")
+}
+
+/// Names the plaintext rooms from before the policy. Only admins may list them, and only with a majority of the nodes.
+async fn tell_of_plaintext(client: &Client, status: &GetStatusResponse, out: Output) {
+    let Some(forbidding) = forbidding(status).filter(|_| !out.json && is_healthy(status)) else { return };
+    if let Ok(Ok(subjects)) = tokio::time::timeout(LIST_PATIENCE, policy::rooms_against(client, forbidding)).await
+        && !subjects.is_empty()
+    {
+        out.talk(format!("policy: {}", policy::remaining_words(&subjects)));
+    }
+}
+
+/// The cluster's policy, if it forbids anything.
+fn forbidding(status: &GetStatusResponse) -> Option<&ClusterPolicy> {
+    status.policy.as_ref().filter(|policy| policy.forbids_plaintext)
 }
 
 /// Waits until the cluster is healthy. It may be unreachable until then; what a wait cannot change is an error at once.
@@ -110,6 +131,9 @@ fn print(status: &GetStatusResponse, args: &StatusArgs, out: Output) -> Result<(
         return out.line(&screen(status, args.groups, terminal_width()));
     }
     out.talk(headline(status));
+    if let Some(forbidding) = forbidding(status) {
+        out.talk(format!("policy: {}", policy::in_words(forbidding)));
+    }
     for problem in &status.problems {
         out.talk(format!("problem: {problem}"));
     }
@@ -146,6 +170,9 @@ const GROUP_HEAD: [Column<'_>; 8] = [
 /// The whole status, for a terminal.
 fn screen(status: &GetStatusResponse, groups: bool, width: Option<u16>) -> String {
     let mut text = fold(&headline(status), width);
+    if let Some(forbidding) = forbidding(status) {
+        text.push_str(&format!("\npolicy: {}", policy::in_words(forbidding)));
+    }
     for problem in &status.problems {
         text.push_str(&format!("\n  ! {problem}"));
     }
@@ -366,6 +393,7 @@ pub fn describe(status: &GetStatusResponse) -> Value {
         "answered_by": status.node_id,
         "ok": is_healthy(status),
         "problems": status.problems,
+        "policy": policy::describe(&status.policy.clone().unwrap_or_default()),
         "nodes": status.nodes.iter().map(|node| describe_node(node, &groups)).collect::<Vec<_>>(),
         "groups": groups.iter().map(|(&id, group)| json!({
             "group": id,

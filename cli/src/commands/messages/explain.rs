@@ -25,12 +25,20 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     let step = format!("explain {} {}", args.subject, args.sequence);
     let place = MessagePlace { subject: args.subject.clone(), sequence: args.sequence };
     let Opened { message, refusal, is_plain } = stored::message(&bus, &place, &step).await?;
-    let was_sealed = !is_plain;
+    let is_signed = !is_plain && bus.room_by_id(message.room_id).await.during(&step)?.policy.is_some_and(|it| it.sign);
+    let was_sealed = !is_plain && !is_signed;
     let missing_key = match refusal {
         Some(Refusal::KeyPending) => bus.keys().missing_key(&message).await.during(&step)?,
         _ => String::new(),
     };
-    let words = in_words(&message, refusal, was_sealed, &missing_key);
+    let words = match refusal {
+        None if is_signed => format!(
+            "readable: from {} by device {}, who was a member of the room at that time; the message was signed for this \
+             room and has not been altered",
+            message.user, message.device
+        ),
+        _ => in_words(&message, refusal, was_sealed, &missing_key),
+    };
     let code = refusal.map(Refusal::as_str);
     out.either(
         "explain",
@@ -41,6 +49,7 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
                 "user": &*message.user,
                 "device": message.device.to_string(),
                 "encrypted": was_sealed,
+                "signed": is_signed,
                 "readable": refusal.is_none(),
                 "reason": code,
                 "words": words,

@@ -278,6 +278,7 @@ fn roster_words(event: &RosterEvent) -> String {
     match event.op() {
         RosterOp::Unspecified => "unknown roster event".into(),
         RosterOp::Create => format!("made the room {}", event.subject),
+        RosterOp::Add if event.invitation.is_some() => format!("{user} joined as {role}, by invitation"),
         RosterOp::Add => format!("added {user} as {role}"),
         RosterOp::Remove => format!("removed {user}"),
         RosterOp::Leave => format!("{user} left"),

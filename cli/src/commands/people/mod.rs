@@ -3,6 +3,8 @@
 pub mod device;
 pub mod grant;
 pub mod identity;
+mod invitation;
+pub mod join;
 pub mod key;
 pub mod service;
 pub mod trust;

@@ -102,7 +102,7 @@ fn replaced_by_export(path: &Path) -> Result<Trust> {
 }
 
 /// Writes a file atomically, so that a program that starts meanwhile never reads a part of it.
-fn write(path: &Path, text: &str) -> Result<()> {
+pub fn write(path: &Path, text: &str) -> Result<()> {
     let fresh = path.with_added_extension(format!("{}.tmp", random_word()));
     let attempt = || -> io::Result<()> {
         let mut file = OpenOptions::new().write(true).create_new(true).open(&fresh)?;

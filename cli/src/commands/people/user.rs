@@ -11,7 +11,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
 
-use super::grant;
+use super::{grant, invitation};
 use crate::args::{Global, UserAddArgs, UserCommand};
 use crate::commands::rooms::room::hex;
 use crate::exit::{Exit, Failure, Result};
@@ -29,6 +29,8 @@ pub async fn run(command: &UserCommand, global: &Global, out: Output) -> Result<
             change(command, global, out).await
         }
         UserCommand::Rekey { handle, key } => rekey(handle, key, global, out).await,
+        UserCommand::Invite(args) => invitation::invite(args, global, out).await.map(|()| Exit::Done.number()),
+        UserCommand::Invitation(command) => invitation::run(command, global, out).await.map(|()| Exit::Done.number()),
         _ => show_or_add(command, global, out).await.map(|()| Exit::Done.number()),
     }
 }

@@ -1,7 +1,7 @@
 //! The rooms that `check` and `bench` create for themselves. They keep little, and `room list` omits them. A single
 //! check removes its room; those of encrypted checks and of `check --loop` stay for the next one.
 
-use unibus_client::Client;
+use unibus_client::{Client, Error};
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -55,6 +55,13 @@ fn strip<'a>(text: &'a str, word: &str) -> (&'a str, bool) {
 /// The policy of the plaintext rooms that `bench` creates.
 pub fn bench_policy() -> RoomPolicy {
     RoomPolicy { persist: true, retention: Some(BENCH), ..RoomPolicy::default() }
+}
+
+/// Returns whether the cluster's policy forbids a plaintext room under one of these subjects. It asks for the status,
+/// because nodes of every version answer that.
+pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool, Error> {
+    let policy = client.status(None).await?.policy.unwrap_or_default();
+    Ok(subjects.iter().any(|subject| !policy.allows_plaintext(subject)))
 }
 
 /// Returns whether `check` or `bench` created the room.

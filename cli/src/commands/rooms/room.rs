@@ -22,9 +22,9 @@ const HEAD: [Column<'_>; 7] =
 /// Runs a command of `room`.
 pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<()> {
     match command {
-        RoomCommand::Create { subject, plaintext, ephemeral, share_history, forward_secret, retain } => {
+        RoomCommand::Create { subject, plaintext, sign, ephemeral, share_history, forward_secret, retain } => {
             let (encrypt, persist, share_history) = (!plaintext, !ephemeral, *share_history);
-            let policy = RoomPolicy { encrypt, persist, share_history, ..RoomPolicy::default() };
+            let policy = RoomPolicy { encrypt, persist, sign: *sign, share_history, ..RoomPolicy::default() };
             let until_acked = retain.retain_work.unwrap_or_default();
             create(subject, with_retention(policy, *retain), until_acked, *forward_secret, global, out).await
         }
@@ -67,6 +67,9 @@ async fn create(
     let made = made.during(format!("create room {subject}")).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room info {subject}"));
+        }
+        if failure.message.contains("policy forbids plaintext") {
+            return failure.remedy("run the command without --plaintext and --sign");
         }
         failure
     })?;

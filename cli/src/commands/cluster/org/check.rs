@@ -117,6 +117,9 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
                     history or consumers; remove those settings from the file"
             .into());
     }
+    if policy.encrypt && given.sign {
+        return Err("only a plaintext room (`encrypted = false`) can be signed; remove `signed` from the file".into());
+    }
     if !policy.encrypt && (room.forward_secret.is_some() || given.share_history) {
         let setting = if given.share_history { "share_history" } else { "forward_secret" };
         return Err(format!(

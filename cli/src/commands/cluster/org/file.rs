@@ -86,6 +86,9 @@ pub struct Room {
     /// False if the nodes can read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
+    /// True if the messages of a plaintext room are signed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signed: Option<bool>,
     /// False if its messages go to the current subscribers only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored: Option<bool>,
@@ -248,10 +251,11 @@ impl Room {
     /// The settings of a room of the cluster. All that apply to its kind are given, except
     /// `forward_secret = false`, which a cluster without keyrings would refuse.
     pub fn of(room: &v1::Room) -> Self {
-        let RoomPolicy { encrypt, persist, share_history, retention, .. } = room.policy.unwrap_or_default();
+        let RoomPolicy { encrypt, persist, sign, share_history, retention } = room.policy.unwrap_or_default();
         let RoomRetention { max_age_ms, max_bytes, max_messages } = retention.unwrap_or_default();
         Self {
             encrypted: Some(encrypt),
+            signed: (!encrypt).then_some(sign),
             stored: Some(persist),
             share_history: (encrypt && persist).then_some(share_history),
             forward_secret: (encrypt && !room.keyrings).then_some(true),
@@ -266,7 +270,7 @@ impl Room {
 
     /// Leaves out the settings that are off or unlimited.
     pub fn omit_defaults(&mut self) {
-        for switch in [&mut self.share_history, &mut self.retain_work] {
+        for switch in [&mut self.signed, &mut self.share_history, &mut self.retain_work] {
             switch.take_if(|is_on| !*is_on);
         }
         for limit in [&mut self.retain_age, &mut self.retain_bytes, &mut self.retain_messages] {
@@ -292,9 +296,9 @@ impl Room {
         let mut settings = RoomSettings::new(RoomPolicy {
             encrypt: self.encrypted.unwrap_or(base.encrypt),
             persist: self.stored.unwrap_or(base.persist),
+            sign: self.signed.unwrap_or(base.sign),
             share_history: self.share_history.unwrap_or(base.share_history),
             retention: Some(retention).filter(|retention| *retention != RoomRetention::default()),
-            ..base
         });
         settings.until_acked = self.retain_work;
         settings.keyrings = self.forward_secret.map(|forward_secret| !forward_secret);

@@ -66,7 +66,10 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
     let me = client.identity().handle.as_str();
     let mut plan = Plan::of(&present, &wanted, &args.remove, &args.reinstate, me);
     let mut rehearsal = match args.dry_run {
-        true => Some(Rehearsal::new(read::with_admin_grants(&client, present).await?, me)),
+        true => {
+            let policy = client.status(None).await?.policy.unwrap_or_default();
+            Some(Rehearsal::new(read::with_admin_grants(&client, present).await?, policy, me))
+        }
         false => None,
     };
     let mut done = Vec::new();

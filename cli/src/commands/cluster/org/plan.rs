@@ -245,6 +245,13 @@ impl Differ<'_> {
             ));
             return;
         }
+        if before.sign != after.sign {
+            let why = format!(
+                "room {subject}: `signed` cannot be changed after a room is created; make another room instead"
+            );
+            self.plan.cannot.push(why);
+            return;
+        }
         let is_work = wanted.retain_work.unwrap_or(known.is_work());
         let keeps_keys = wanted.forward_secret.is_none_or(|wanted| wanted == known.forward_secret.unwrap_or(false));
         if before == after && known.is_work() == is_work && keeps_keys {

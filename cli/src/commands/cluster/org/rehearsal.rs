@@ -4,7 +4,7 @@ use unibus_machine::{AccessTarget, Standing, decide};
 use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, FILTERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::AccessRow;
-use unibus_proto::v1::{Grant, Right};
+use unibus_proto::v1::{ClusterPolicy, Grant, Right};
 
 use super::check::at_most;
 use super::file::{MemberRole, Org, Role, Room, User, get};
@@ -14,13 +14,14 @@ use super::plan::Change;
 /// The state of the cluster after the changes so far, as far as refusals depend on it.
 pub struct Rehearsal<'a> {
     state: Org,
+    policy: ClusterPolicy,
     me: &'a str,
 }
 
 impl<'a> Rehearsal<'a> {
     /// Begins with the `present` state, as the user `me` sees it.
-    pub fn new(present: Org, me: &'a str) -> Self {
-        Self { state: present, me }
+    pub fn new(present: Org, policy: ClusterPolicy, me: &'a str) -> Self {
+        Self { state: present, policy, me }
     }
 
     /// Makes a change in the copy, or returns the reason why the cluster would refuse it.
@@ -56,6 +57,11 @@ impl<'a> Rehearsal<'a> {
                 let members = Some([(self.me.to_owned(), MemberRole::Admin)].into());
                 let created = Room { members, consumers: None, ..room.clone() };
                 self.require(Right::Create, subject, &created)?;
+                if !room.policy().encrypt
+                    && !subject.parse().is_ok_and(|subject| self.policy.allows_plaintext(&subject))
+                {
+                    return Err("the cluster's policy forbids plaintext rooms; remove `encrypted = false`".into());
+                }
                 self.state.rooms.get_or_insert_default().insert(subject.clone(), created);
             }
             Change::UpdateRoom { subject, room, .. } => {

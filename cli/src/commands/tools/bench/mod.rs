@@ -25,7 +25,7 @@ use unibus_proto::v1::{NodeEndpoint, RoomPolicy};
 use unibus_proto::version::{VERSION, is_unoptimised};
 
 use crate::args::{BenchCommand, BenchCommon, Global};
-use crate::commands::rooms::own_rooms::bench_policy;
+use crate::commands::rooms::own_rooms::{bench_policy, must_encrypt};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, thousands};
 use crate::session::{During, Session};
@@ -88,14 +88,14 @@ impl Rooms {
             1 => vec![name.clone()],
             count => (1..=count).map(|n| format!("{name}.{n}")).collect(),
         };
-        let mut subjects = Vec::new();
-        for name in names {
-            let subject: Subject = name.parse().expect("words and hexadecimal digits are a subject");
+        let subjects: Vec<Subject> =
+            names.iter().map(|name| name.parse().expect("words and hexadecimal digits are a subject")).collect();
+        let is_encrypted = is_encrypted || must_encrypt(client, &subjects).await.during("bench")?;
+        for subject in &subjects {
             client
-                .create_room(&subject, RoomPolicy { encrypt: is_encrypted, ..bench_policy() })
+                .create_room(subject, RoomPolicy { encrypt: is_encrypted, ..bench_policy() })
                 .await
                 .during(format!("bench, create room {subject}"))?;
-            subjects.push(subject);
         }
         let filter = filter(&if count == 1 { name } else { format!("{name}.>") })?;
         Ok(Self { subjects, filter, is_encrypted })

@@ -11,12 +11,12 @@ use unibus_client::Client;
 use unibus_proto::files::Identity;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceKind, UserRole};
+use unibus_proto::v1::{DeviceKind, RoomPolicy, UserRole};
 
 use super::measure::Measured;
 use super::report::Report;
 use crate::args::{BenchRoomsArgs, Global};
-use crate::commands::rooms::own_rooms::bench_policy;
+use crate::commands::rooms::own_rooms::{bench_policy, must_encrypt};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, thousands};
 use crate::session::{During, Session};
@@ -31,9 +31,11 @@ pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<
         let name = name.replace('.', "-");
         many(args.users, &clients, move |client, number| add_user(client, format!("{name}-{number}"))).await?
     };
+    let encrypt = must_encrypt(&clients[0], &[subject_of(&name, 0)]).await.during("bench")?;
     let rooms = {
         let name = name.clone();
-        many(args.rooms, &clients, move |client, number| create_room(client, format!("{name}.{number}"))).await?
+        many(args.rooms, &clients, move |client, number| create_room(client, subject_of(&name, number), encrypt))
+            .await?
     };
     describe(args, &name, &rooms, &users).print(&args.earlier, out)
 }
@@ -79,9 +81,13 @@ fn words(what: &str, measured: &Measured) -> String {
     format!("{per_second} {what}/s: {count} in {}", human(measured.took()))
 }
 
-async fn create_room(client: Client, subject: String) -> Result<()> {
-    let subject: Subject = subject.parse().expect("words and hexadecimal digits are a subject");
-    client.create_room(&subject, bench_policy()).await.during(format!("bench, create room {subject}")).map(drop)
+fn subject_of(name: &str, number: u64) -> Subject {
+    format!("{name}.{number}").parse().expect("words and hexadecimal digits are a subject")
+}
+
+async fn create_room(client: Client, subject: Subject, encrypt: bool) -> Result<()> {
+    let policy = RoomPolicy { encrypt, ..bench_policy() };
+    client.create_room(&subject, policy).await.during(format!("bench, create room {subject}")).map(drop)
 }
 
 async fn add_user(client: Client, handle: String) -> Result<()> {

@@ -1,0 +1,65 @@
+//! `user invite` and `join` against real nodes. Each invited person has a home of their own.
+
+use crate::dev::Dev;
+
+/// A script that runs on the machine of an invited person.
+fn at(machine: &str, script: &str) -> String {
+    format!("export XDG_CONFIG_HOME=$PWD/{machine}/config XDG_DATA_HOME=$PWD/{machine}/data; {script}")
+}
+
+#[test]
+fn one_token_makes_a_member_who_reads_and_writes_an_encrypted_room() {
+    let dev = Dev::start();
+    dev.ok("unibusctl room create team.chat && unibusctl room create ops.news --plaintext --sign");
+    dev.ok("unibusctl user invite bob --room team.chat --room ops.news:reader > token");
+    assert_eq!(dev.ok("wc -lw < token | tr -d ' '"), "11\n", "one line with one word");
+    assert!(dev.ok("unibusctl user invitation list").starts_with("bob\topen\tadmin\t"));
+    let said = dev.fails(&at("bob", "unibusctl join $(cat token)"), &[2]);
+    assert!(said.contains("must not be an argument") && !said.contains("unibus-invitation"), "{said}");
+
+    let joined = "joined as bob, invited by admin\nmember of team.chat\nreader of ops.news\n";
+    assert_eq!(dev.ok(&at("bob", "fold -w 72 token | unibusctl join")), joined);
+    dev.ok("echo welcome | unibusctl pub team.chat --lines");
+    dev.ok(&at("bob", "echo thanks | unibusctl pub team.chat --lines"));
+    assert_eq!(dev.read("team.chat"), "welcome\nthanks\n");
+    assert_eq!(dev.ok(&at("bob", "unibusctl sub team.chat --from earliest --until-end --raw")), "welcome\nthanks\n");
+    let trust = dev.ok("cat bob/config/unibus/clusters/*/bob.trust");
+    assert!(trust.contains("team.chat") && trust.contains("ops.news") && trust.contains("\"admin\""), "{trust}");
+
+    assert!(dev.fails(&at("thief", "unibusctl join token"), &[4]).contains("already used with another identity"));
+    assert_eq!(dev.ok("find thief -type f"), "");
+    assert!(dev.ok("unibusctl user invitation list").starts_with("bob\tused\t"));
+    assert!(dev.ok("unibusctl audit tail").contains("user.join"));
+
+    // A run that was killed before it heard any answer has left only the identity.
+    dev.ok("find bob -type f ! -name bob.identity -delete");
+    assert_eq!(dev.ok(&at("bob", "unibusctl join token")), joined);
+    assert_eq!(dev.ok(&at("bob", "unibusctl join token")), joined);
+
+    dev.ok("unibusctl room member remove team.chat bob --yes");
+    assert!(dev.fails(&at("bob", "unibusctl join token"), &[1]).contains("not added to team.chat"));
+}
+
+#[test]
+fn a_token_that_has_ended_makes_no_user() {
+    let dev = Dev::start();
+    dev.ok("unibusctl user invite bob > replaced && unibusctl user invite bob > withdrawn");
+    assert!(dev.fails(&at("bob", "unibusctl join replaced"), &[4]).contains("replaced by a newer one"));
+    dev.ok("unibusctl user invitation withdraw bob");
+    assert!(dev.fails(&at("bob", "unibusctl join withdrawn"), &[4]).contains("withdrawn"));
+    dev.ok("unibusctl user invite bob --expires 1s > expired && sleep 2");
+    assert!(dev.fails(&at("bob", "unibusctl join expired"), &[4]).contains("has expired"));
+    assert!(dev.ok("unibusctl user invitation list").starts_with("bob\texpired\t"));
+    dev.fails("unibusctl user info bob", &[1]);
+
+    assert!(dev.fails("unibusctl user invite admin", &[1]).contains("exists already"));
+    assert!(dev.fails("unibusctl user invite bob --expires 31d", &[1]).contains("at most 30 days"));
+    dev.ok("unibusctl room create team.board --forward-secret");
+    assert!(dev.fails("unibusctl user invite bob --room team.board", &[1]).contains("--new-clients-only"));
+
+    dev.ok("unibusctl user invite bob --room team.board --new-clients-only > valid");
+    assert!(dev.fails("unibusctl join valid --name dev", &[1]).contains("--name"));
+    dev.ok(&at("bob", "unibusctl join valid"));
+    dev.ok("echo hello | unibusctl pub team.board --lines");
+    assert_eq!(dev.ok(&at("bob", "unibusctl sub team.board --from earliest --until-end --raw")), "hello\n");
+}
