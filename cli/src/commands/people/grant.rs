@@ -108,7 +108,12 @@ pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Res
     )?;
     if !answer.allowed && *right != RightArg::Manage {
         let who = user.as_ref().map_or_else(|| "USER".into(), |user| Principal::User(user.clone()).to_string());
-        out.hint(format!("next: ask an admin to run: unibusctl grant add {who} {} {subject}", name((*right).into())));
+        out.hint(match answer.rule.contains("only its members may") {
+            true => format!("next: ask an admin of the room to run: unibusctl room member add {subject} {who}"),
+            false => {
+                format!("next: ask an admin to run: unibusctl grant add {who} {} {subject}", name((*right).into()))
+            }
+        });
     }
     Ok(if answer.allowed { Exit::Done } else { Exit::Failed }.number())
 }

@@ -113,6 +113,9 @@ fn unknown_user(failure: Failure, user: &Handle) -> Failure {
     if [ErrorCode::UserNotFound.as_str(), ErrorCode::DeviceNotFound.as_str()].contains(&failure.code.as_str()) {
         return failure.remedy(format!("unibusctl user add {user} --key {user}.pub"));
     }
+    if failure.message.contains("has not accepted the invitation") {
+        return failure.remedy("`unibusctl user invitation list` shows whether the user has joined");
+    }
     failure
 }
 
