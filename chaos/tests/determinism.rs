@@ -62,6 +62,12 @@ fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
 }
 
 #[test]
+fn p20_p21_lies_about_signed_rooms_and_invitations_are_found_out() {
+    let (passed, output) = sweep(&["--seed", "2", "--scenario", "signature-lies"]);
+    assert!(passed && output.contains("signature-lie-found-out 20"), "{output}");
+}
+
+#[test]
 fn clients_that_outlive_a_restore_are_not_misled() {
     for seed in ["1", "2", "3"] {
         let (passed, output) = sweep(&["--seed", seed, "--scenario", "outlive-restores"]);

@@ -82,6 +82,8 @@ pub enum Scenario {
     LyingNodes,
     /// All nodes lie to a member of a room with keyrings, whose programs have a disk, a trust file or neither.
     KeyringLies,
+    /// All nodes lie about signed rooms and invitations.
+    SignatureLies,
     /// Members of encrypted rooms send messages and requests where nothing is stored, and join late where history is
     /// shared.
     Secrets,
@@ -156,6 +158,7 @@ fn one(plan: &Plan, sim: &Sim) -> ExitCode {
         Some(Scenario::KeysTaken) => scenarios::keys_taken(seed, trace),
         Some(Scenario::LyingNodes) => lies::lying_nodes(seed, trace),
         Some(Scenario::KeyringLies) => scenarios::keyring_lies::keyring_lies(seed, trace),
+        Some(Scenario::SignatureLies) => scenarios::signature_lies::signature_lies(seed, trace),
         Some(Scenario::Secrets) => secrets::secrets(seed, trace),
         Some(Scenario::KeysSetBack) => set_back::keys_set_back(seed, trace),
         Some(Scenario::SiblingPrograms) => siblings::sibling_programs(seed, trace),

@@ -66,7 +66,7 @@ async fn play(run: &Run, plan: &Plan) -> Played {
 }
 
 /// The description of a step that went wrong.
-struct Failure(String);
+pub(super) struct Failure(pub String);
 
 impl From<Error> for Failure {
     #[track_caller]
@@ -75,7 +75,7 @@ impl From<Error> for Failure {
     }
 }
 
-type Played<T = ()> = Result<T, Failure>;
+pub(super) type Played<T = ()> = Result<T, Failure>;
 
 /// Alice, to whom all nodes lie, and bob, a member of the same room. Eve is a user who helps the nodes.
 struct Scene<'a> {
@@ -517,27 +517,32 @@ impl<'a> Scene<'a> {
     }
 }
 
-fn subject(text: &str) -> Subject {
+pub(super) fn subject(text: &str) -> Subject {
     text.parse().expect("a subject")
 }
 
-fn somebody(handle: &str, keys: &str) -> Identity {
+pub(super) fn somebody(handle: &str, keys: &str) -> Identity {
     let mut random = Random::stream(1, keys, 0);
     Identity::generate(handle.parse().expect("a handle"), DeviceKind::Service, 1, |buffer| random.fill(buffer))
 }
 
-async fn sign_up(run: &Run, admin: &Client<SimPlatform>, name: &str, client: u64) -> Played<Client<SimPlatform>> {
+pub(super) async fn sign_up(
+    run: &Run,
+    admin: &Client<SimPlatform>,
+    name: &str,
+    client: u64,
+) -> Played<Client<SimPlatform>> {
     let identity = somebody(name, name);
     admin.add_user(&identity.public_card(), UserRole::Member).await?;
     Ok(run.load().connect(&run.platform(client), &identity, None).await)
 }
 
 /// A new program without a disk or a trust file.
-fn diskless<P: Platform>(client: &Client<P>) -> Sealer<P> {
+pub(super) fn diskless<P: Platform>(client: &Client<P>) -> Sealer<P> {
     Sealer::with_store(client.clone(), KeyStore::in_memory())
 }
 
-async fn say<P: Platform>(
+pub(super) async fn say<P: Platform>(
     client: &Client<P>,
     program: Sealer<P>,
     to: &Subject,
@@ -549,7 +554,10 @@ async fn say<P: Platform>(
 }
 
 /// The text of a message for a program, or the reason why there is none.
-async fn text<P: Platform>(program: &Sealer<P>, message: Received) -> Result<Result<String, Refusal>, Error> {
+pub(super) async fn text<P: Platform>(
+    program: &Sealer<P>,
+    message: Received,
+) -> Result<Result<String, Refusal>, Error> {
     let opened = Box::pin(program.open(message)).await?;
     Ok(opened.refusal.map_or_else(|| Ok(String::from_utf8_lossy(&opened.message.body).into_owned()), Err))
 }

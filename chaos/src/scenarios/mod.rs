@@ -6,6 +6,7 @@ mod scene;
 pub mod secrets;
 pub mod set_back;
 pub mod siblings;
+pub mod signature_lies;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,0 +1,273 @@
+//! Nodes that lie about signed rooms (P20) and about invitations (P21). The real SDK must show no message that a member
+//! has not signed, and must take no key for an invitee's but the one that the token has signed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_client::e2e::{InvitationTerms, Refusal, Sealer, Trust};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
+use unibus_proto::files::{Identity, InvitationToken};
+use unibus_proto::id::RoomId;
+use unibus_proto::message_signature::Content;
+use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{
+    Acceptance, GetInvitationResponse, GetRoomResponse, Header, MessageSignature, ReadRosterResponse, RoomPolicy,
+    RoomRole, RosterEntry, RosterEvent, Signed,
+};
+
+use super::keyring_lies::{Failure, Played, diskless, say, sign_up, somebody, subject, text};
+use super::lies::invent_roster;
+use crate::clients::keyrings::create_encrypted;
+use crate::invariants::Violation;
+use crate::plan::Plan;
+use crate::run::{Report, Run, locked, scripted};
+use crate::sim::grpc::SimPlatform;
+use crate::sim::liar::Liar;
+
+const INVARIANT: &str = "P20, P21 a node's lies about signed rooms and invitations are detected";
+const STORED: RoomPolicy =
+    RoomPolicy { encrypt: false, persist: true, sign: false, share_history: false, retention: None };
+
+/// Plays all lies, one after another.
+pub fn signature_lies(seed: u64, trace: Option<&Path>) -> Report {
+    let plan = Plan { nodes: 3, rooms: 1, faults: Vec::new(), ..Plan::of_seed(seed) };
+    scripted(&plan, trace, async |run, plan| {
+        let rooms = run.set_up(plan).await?;
+        let played = Box::pin(play(run, plan)).await;
+        played.map_err(|Failure(what)| Violation { invariant: INVARIANT, what })?;
+        run.publish(rooms[0], "after").await;
+        run.converge().await?;
+        run.scan(&rooms).await
+    })
+}
+
+async fn play(run: &Run, plan: &Plan) -> Played {
+    let [alice, _] = run.members(plan);
+    let admin = run.client().await;
+    let bob = sign_up(run, &admin, "bob", 620).await?;
+    let liar = Liar::new(run.platform(621));
+    let alice = lied_to(run, &liar, alice);
+    let scene = Scene { run, liar, alice, admin, bob };
+
+    let signed = subject("ops.releases");
+    scene.admin.create_room(&signed, RoomPolicy { sign: true, ..STORED }).await?;
+    scene.admin.add_member(&signed, &scene.bob.identity().handle, RoomRole::Member).await?;
+    Box::pin(scene.about_messages(&signed)).await?;
+    Box::pin(scene.about_the_room(&signed)).await?;
+    Box::pin(scene.to_a_publisher(&signed)).await?;
+    Box::pin(scene.about_an_invitation()).await
+}
+
+/// A client that has not signed in yet, and to which nodes lie.
+fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client<Liar> {
+    let load = run.load();
+    let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
+    Client::unconnected(liar.clone(), config, identity)
+}
+
+/// Alice, an admin to whom all nodes lie, and the user bob.
+struct Scene<'a> {
+    run: &'a Run,
+    liar: Liar,
+    alice: Client<Liar>,
+    /// Alice's device, on a connection without lies.
+    admin: Client<SimPlatform>,
+    bob: Client<SimPlatform>,
+}
+
+impl Scene<'_> {
+    /// Counts a lie that was found out, and ends all lies.
+    fn found_out(&self, lie: &str, holds: bool, found: &dyn std::fmt::Debug) -> Played {
+        self.liar.be_honest();
+        if !holds {
+            return Err(Failure(format!("{lie}: found {found:?}")));
+        }
+        *locked(&self.run.fired).entry("signature-lie-found-out").or_default() += 1;
+        Ok(())
+    }
+
+    fn fails<T: std::fmt::Debug>(&self, lie: &str, code: ErrorCode, found: Result<T, Error>) -> Played {
+        self.found_out(lie, found.as_ref().is_err_and(|error| error.code == code), &found)
+    }
+
+    /// The newest message of a room, as honest nodes show it.
+    async fn last(&self, of: &Subject) -> Played<Received> {
+        let filter = of.as_str().parse().expect("a subject is a filter");
+        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
+        let mut items = self.admin.subscribe(&filter, Start::Earliest, options).await?;
+        let mut last = None;
+        while let Some(item) = items.next().await {
+            if let Item::Message(message) = item? {
+                last = Some(message);
+            }
+        }
+        last.ok_or_else(|| Failure(format!("{of} has no message")))
+    }
+
+    /// A message with a valid signature of another identity.
+    fn signed_by(&self, signer: &Identity, message: &Received) -> Received {
+        let cluster = self.bob.cluster_id();
+        let proof = signer.actor_proof(cluster);
+        let mut signature =
+            MessageSignature { counter: 1, user_key: proof.user_key, bundle: proof.bundle, ..Default::default() };
+        let content = Content { cluster, room: message.room_id, headers: &[], body: &message.body };
+        signature.sign(content, &signer.device_key);
+        let user = signer.handle.as_str().into();
+        Received { user, device: signer.device_id(), headers: vec![signature.to_header()], ..message.clone() }
+    }
+
+    async fn about_messages(&self, room: &Subject) -> Played {
+        let other = subject("ops.other");
+        self.bob.create_room(&other, RoomPolicy { sign: true, ..STORED }).await?;
+        self.bob.add_member(&other, &self.alice.identity().handle, RoomRole::Reader).await?;
+        say(&self.bob, diskless(&self.bob), &other, "elsewhere").await?;
+        say(&self.bob, diskless(&self.bob), room, "1.4.2").await?;
+        let elsewhere = self.last(&other).await?;
+        let true_one = self.last(room).await?;
+        let program = diskless(&self.alice);
+        honest(text(&program, true_one.clone()).await?, "1.4.2")?;
+
+        let with = |change: &dyn Fn(&mut Received)| {
+            let mut message = true_one.clone();
+            change(&mut message);
+            message
+        };
+        let added = Header { name: "urgent".into(), value: "yes".into() };
+        let moved = Received { headers: elsewhere.headers.clone(), body: elsewhere.body.clone(), ..true_one.clone() };
+        let lies = [
+            ("a stripped signature", with(&|it| it.headers.clear()), Refusal::Forged),
+            ("another body", with(&|it| it.body = Bytes::from("6.6.6")), Refusal::Forged),
+            ("a header before the signature", with(&|it| it.headers.insert(0, added.clone())), Refusal::Forged),
+            ("a header behind the signature", with(&|it| it.headers.push(added.clone())), Refusal::Forged),
+            ("another sender", with(&|it| it.user = self.alice.identity().handle.as_str().into()), Refusal::Forged),
+            ("a message of another room", moved, Refusal::Forged),
+            ("a stored message as an ephemeral one", with(&|it| it.ephemeral = true), Refusal::Forged),
+            ("a repeated message", with(&|it| it.sequence = Sequence(99)), Refusal::Replay),
+            (
+                "another key under a member's name",
+                self.signed_by(&somebody("bob", "eve"), &true_one),
+                Refusal::GhostSender,
+            ),
+            ("a stranger", self.signed_by(&somebody("eve", "eve"), &true_one), Refusal::GhostSender),
+            ("a reader", self.signed_by(self.alice.identity(), &elsewhere), Refusal::GhostSender),
+        ];
+        for (lie, message, reason) in lies {
+            let found = text(&program, message).await?;
+            self.found_out(lie, found == Err(reason), &found)?;
+        }
+        honest(text(&program, true_one).await?, "1.4.2")
+    }
+
+    /// Lies to new programs that know the room, from their key store or from a trust file.
+    async fn about_the_room(&self, room: &Subject) -> Played {
+        let stored = diskless(&self.alice);
+        let trust = Trust::parse(&stored.export_trust().await?.to_text())?;
+        let stripped = Received { headers: Vec::new(), ..self.last(room).await? };
+        let programs = || [stored.fork(), diskless(&self.alice).trusting(trust.clone())];
+
+        for program in programs() {
+            self.liar.tell("GetRoom", |answer: &mut GetRoomResponse| {
+                answer.room.iter_mut().for_each(|room| room.policy = Some(STORED));
+            });
+            self.fails("a signed room as an unsigned one", ErrorCode::Corrupt, text(&program, stripped.clone()).await)?;
+        }
+        let plain = self.admin.create_room(&subject("ops.plain"), STORED).await?.room;
+        let room_id = RoomId::from_bytes(&plain.room_id).expect("a node made it");
+        let redirected = Received { room_id, ..stripped };
+        let found = text(&stored.fork(), redirected).await;
+        self.fails("an unsigned room under the subject", ErrorCode::Corrupt, found)
+    }
+
+    /// A publisher that takes the room for unsigned sends any headers, and admission refuses a signature that is not its own.
+    async fn to_a_publisher(&self, room: &Subject) -> Played {
+        self.liar.tell("GetRoom", |answer: &mut GetRoomResponse| {
+            answer.room.iter_mut().for_each(|room| room.policy = Some(STORED));
+        });
+        let publisher = self.alice.publisher(room).open().await?;
+        let replayed = self.last(room).await?;
+        let found = publisher.send(unibus_client::Message { headers: replayed.headers, body: replayed.body }).await;
+        self.fails("a publisher with the signature of another member", ErrorCode::Invalid, found)
+    }
+
+    async fn about_an_invitation(&self) -> Played {
+        let room = subject("team.chat");
+        let cluster = self.bob.cluster_id();
+        create_encrypted(&self.admin, &room, STORED, true).await?;
+        let carol = somebody("carol", "carol");
+        let mallory = somebody("carol", "mallory");
+        let token = |seed| {
+            InvitationToken::generate(carol.handle.clone(), cluster, String::new(), Vec::new(), |key| key.fill(seed))
+        };
+        let nodes_token = token(2);
+        let token = token(1);
+        let inviter = diskless(&self.alice);
+        let terms = InvitationTerms::new(vec![(room.clone(), RoomRole::Member)], Duration::from_secs(3_600));
+        inviter.invite(&token, &terms).await?;
+
+        let impostor = lied_to(self.run, &self.liar, mallory.clone());
+        self.fails(
+            "an acceptance without the token",
+            ErrorCode::Forbidden,
+            impostor.accept_invitation(&nodes_token).await,
+        )?;
+
+        let carol = lied_to(self.run, &self.liar, carol);
+        carol.accept_invitation(&token).await?;
+        let invented = invent_roster(&mallory, carol.identity(), &self.admin.room(&room).await?, cluster);
+        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| answer.entries = invented.clone());
+        self.fails("an invented room for the invitee", ErrorCode::Corrupt, diskless(&carol).join_rooms(&token).await)?;
+
+        let joined = diskless(&carol).join_rooms(&token).await?;
+        say(&carol, diskless(&carol).trusting(joined.trust), &room, "hello").await?;
+        honest(text(&diskless(&self.alice), self.last(&room).await?).await?, "hello")?;
+        Box::pin(self.about_the_invitee(&room, &inviter, &mallory, &nodes_token)).await
+    }
+
+    /// Lies that put mallory's key in the place of the invitee's.
+    async fn about_the_invitee(
+        &self,
+        room: &Subject,
+        inviter: &Sealer<Liar>,
+        mallory: &Identity,
+        nodes_token: &InvitationToken,
+    ) -> Played {
+        let cluster = self.bob.cluster_id();
+        let true_entry = self.admin.roster(room, 1).await?.pop().and_then(|entry| entry.event);
+        let event = RosterEvent {
+            subject_key_fingerprint: sha256(mallory.user_key.as_bytes()).to_vec().into(),
+            actor_device: mallory.device_id().to_bytes(),
+            ..true_entry.expect("carol has joined").decode_unverified().expect("an event")
+        };
+        let event = Some(Signed::sign(cluster, &event, &[&mallory.device_key, &nodes_token.key]));
+        let swapped = RosterEntry { event, actor: Some(mallory.actor_proof(cluster)), sequence: 1 };
+        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| answer.entries[1] = swapped.clone());
+        self.fails("a swapped key in the roster", ErrorCode::Corrupt, diskless(&self.alice).resolve(room).await)?;
+
+        let user_key = mallory.user_key.as_bytes().to_vec().into();
+        let acceptance = Acceptance { user: mallory.handle.to_string(), user_key };
+        let signers = [&nodes_token.key, mallory.user_signer().expect("mallory has a user key")];
+        let forged = Signed::sign(cluster, &acceptance, &signers);
+        for (lie, shown) in [("a swapped key in the acceptance", Some(forged)), ("a hidden acceptance", None)] {
+            self.liar.tell("GetInvitation", move |answer: &mut GetInvitationResponse| {
+                answer.invitation.iter_mut().for_each(|stored| stored.acceptance = shown.clone());
+            });
+            self.fails(lie, ErrorCode::Forbidden, inviter.fingerprint_of(&mallory.handle).await)?;
+        }
+        let true_key = sha256(&self.admin.user(&mallory.handle).await?.user_key);
+        match inviter.fingerprint_of(&mallory.handle).await? {
+            Some(found) if found == true_key => Ok(()),
+            found => Err(Failure(format!("the invitee's key without a lie: found {found:?}"))),
+        }
+    }
+}
+
+/// Checks that a true message is shown.
+fn honest(found: Result<String, Refusal>, expected: &str) -> Played {
+    match found {
+        Ok(text) if text == expected => Ok(()),
+        found => Err(Failure(format!("a true message: found {found:?}, expected {expected:?}"))),
+    }
+}
