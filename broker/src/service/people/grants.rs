@@ -130,7 +130,7 @@ impl<E: Env> Service<E> {
     /// The state of a room that decides on a user's access. An absent room is as open as a new one.
     async fn place(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<AccessTarget> {
         let Some((room, shard)) = self.locate(&Wanted::Subject(subject.clone())) else {
-            return Ok(AccessTarget { subject, encrypted: false, member: None });
+            return Ok(AccessTarget { subject, encrypted: false, signed: false, member: None });
         };
         self.shards().barrier(shard).await?;
         let found = self.shards().group(shard)?.view(|machine| machine.room_access(room, user));

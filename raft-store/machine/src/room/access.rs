@@ -34,6 +34,8 @@ pub struct AccessTarget {
     pub subject: Subject,
     /// True if the room's encryption reserves the action for members, so that no grant allows it.
     pub encrypted: bool,
+    /// True if only members can publish to it and manage it.
+    pub signed: bool,
     /// The user's role in the room; `None` if they are not a member.
     pub member: Option<RoomRole>,
 }
@@ -43,7 +45,8 @@ impl AccessTarget {
     /// room that takes guests.
     pub fn of_room(subject: Subject, room: &RoomRow, member: Option<RoomRole>, right: Right) -> Self {
         let is_open = right == Right::Publish && takes_guests(room);
-        Self { subject, encrypted: room.policy.is_some_and(|policy| policy.encrypt) && !is_open, member }
+        let policy = room.policy.unwrap_or_default();
+        Self { subject, encrypted: policy.encrypt && !is_open, signed: policy.sign, member }
     }
 }
 
@@ -58,6 +61,8 @@ pub enum Rule {
     Granted(Principal, String),
     /// The room is encrypted, and grants do not open encrypted rooms.
     Encrypted,
+    /// The room is signed, and readers accept only what its roster allows, because nobody signs grants.
+    Signed,
     /// Nothing allows it.
     Nothing,
 }
@@ -79,6 +84,7 @@ impl fmt::Display for Rule {
             }
             Self::Granted(to, filter) => write!(f, "granted to {to} on {filter}"),
             Self::Encrypted => f.write_str("the room is encrypted: only its members may, grants do not open it"),
+            Self::Signed => f.write_str("the room is signed: only its members may, grants allow only reading"),
             Self::Nothing => f.write_str("neither the room's roster nor a grant allows it"),
         }
     }
@@ -106,6 +112,7 @@ pub fn decide(right: Right, target: &AccessTarget, standing: &Standing) -> Rule 
     let by_grant = by_grant.or_else(|| finds(&standing.of_role).map(|filter| Rule::Granted(role.clone(), filter)));
     match by_grant {
         Some(_) if target.encrypted && right != Right::Create => Rule::Encrypted,
+        Some(_) if target.signed && matches!(right, Right::Publish | Right::Manage) => Rule::Signed,
         Some(rule) => rule,
         None => Rule::Nothing,
     }
