@@ -14,6 +14,11 @@ x-node: &node
   user: ${UNIBUS_USER:-1000:1000}
   restart: unless-stopped
   stop_grace_period: 30s
+  healthcheck:
+    test: [CMD, unibus-node, probe, readyz, --config, /etc/unibus/node.toml]
+    interval: 10s
+    timeout: 10s
+    start_period: 60s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -7,12 +7,12 @@ import tarfile
 from pathlib import Path
 
 
-def write(tree: Path, out: Path, epoch: int) -> None:
-    """Writes all below a folder to a compressed archive, as root's and of one age."""
+def write(tree: Path, out: Path, epoch: int, owners: dict[str, int] | None = None) -> None:
+    """Writes all below a folder to a compressed archive, of one age. Paths that `owners` does not name are root's."""
 
     def plain(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        entry.uid = entry.gid = 0
-        entry.uname = entry.gname = "root"
+        entry.uid = entry.gid = (owners or {}).get(entry.name, 0)
+        entry.uname = entry.gname = "" if entry.uid else "root"
         entry.mtime = epoch
         return entry
 

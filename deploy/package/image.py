@@ -18,11 +18,15 @@ import time
 from pathlib import Path
 from typing import Any
 
-from . import archive
+from . import archive, notices
 
+# The id of the user and group `unibus`. Kubernetes takes only a number as proof that a container is not root.
+USER = 1000
+# A new volume takes the owner and mode of the folder that it is mounted on.
+OWN_FOLDERS = ("etc/unibus", "var/lib/unibus")
 ETC = {
-    "passwd": "root:x:0:0:root:/root:/sbin/nologin\nunibus:x:1000:1000:unibus:/etc/unibus:/sbin/nologin\n",
-    "group": "root:x:0:\nunibus:x:1000:\n",
+    "passwd": f"root:x:0:0:root:/root:/sbin/nologin\nunibus:x:{USER}:{USER}:unibus:/etc/unibus:/sbin/nologin\n",
+    "group": f"root:x:0:\nunibus:x:{USER}:\n",
     "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files dns\n",
 }
 # The gate posts to hosts whose certificates these authorities have signed.
@@ -45,32 +49,42 @@ def libraries(programs: list[Path]) -> list[Path]:
     return sorted(found | {beside_c / name for name in RESOLVERS if (beside_c / name).exists()})
 
 
-def root_folder(root: Path, programs: list[Path]) -> None:
-    """Fills the root folder of a container."""
+def root_folder(root: Path, programs: list[Path], licences: dict[str, str]) -> None:
+    """Fills the root folder of a container. `licences` has the programs' licence files by name."""
+    system = libraries(programs)
     copied = {program: f"usr/bin/{program.name}" for program in programs}
-    copied |= {library: str(library).lstrip("/") for library in libraries(programs)}
+    copied |= {library: str(library).lstrip("/") for library in system}
     if AUTHORITIES.exists():
         copied[AUTHORITIES] = str(AUTHORITIES).lstrip("/")
+        # The file is generated, and no package owns it; the program that generates it has its notices.
+        system.append(Path("/usr/sbin/update-ca-certificates"))
     for source, name in copied.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, root / name)
         (root / name).chmod(0o644 if source == AUTHORITIES else 0o755)
-    for name, text in ETC.items():
-        (root / "etc" / name).write_text(text)
-        (root / "etc" / name).chmod(0o644)
-    (root / "etc/unibus").mkdir()
+    texts = {f"etc/{name}": text for name, text in ETC.items()}
+    texts |= {f"usr/share/doc/unibus/{name}": text for name, text in licences.items()}
+    for name, text in (texts | notices.of_system(system)).items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+        (root / name).chmod(0o644)
+    for name in OWN_FOLDERS:
+        (root / name).mkdir(parents=True)
     for folder in [root, *root.rglob("*/")]:
         if folder.is_dir():
             folder.chmod(0o755)
+    (root / "var/lib/unibus").chmod(0o700)
 
 
-def write(programs: list[Path], out: Path, architecture: str, epoch: int, labels: dict[str, str]) -> None:
+def write(
+    programs: list[Path], licences: dict[str, str], out: Path, architecture: str, epoch: int, labels: dict[str, str]
+) -> None:
     """Writes the image."""
     with tempfile.TemporaryDirectory() as scratch:
         root, packed = Path(scratch) / "root", Path(scratch) / "layer.tar.gz"
         root.mkdir()
-        root_folder(root, programs)
-        archive.write(root, packed, epoch)
+        root_folder(root, programs, licences)
+        archive.write(root, packed, epoch, dict.fromkeys(OWN_FOLDERS, USER))
         layer = packed.read_bytes()
     blobs: dict[str, bytes] = {}
 
@@ -90,6 +104,7 @@ def write(programs: list[Path], out: Path, architecture: str, epoch: int, labels
                 "architecture": architecture,
                 "os": "linux",
                 "config": {
+                    "User": f"{USER}:{USER}",
                     "Env": ["PATH=/usr/bin"],
                     "Entrypoint": ["unibus-node"],
                     "Cmd": ["run", "--config", "/etc/unibus/node.toml"],
