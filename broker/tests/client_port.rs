@@ -234,6 +234,8 @@ async fn the_admin_port_is_alive_before_the_node_and_says_why_it_is_not_ready() 
     probed.set(Waiting);
     let waiting = get(address, "/readyz").await;
     assert!(waiting.contains("waiting for n2\ngroup s1 has no leader\n"), "{waiting}");
+    let health = get(address, "/healthz").await;
+    assert!(health.starts_with("HTTP/1.1 503") && health.contains("waiting for n2"), "{health}");
     assert!(get(address, "/metrics").await.contains("unibus_connections 7\n"));
 }
 

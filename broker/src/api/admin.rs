@@ -1,7 +1,7 @@
 //! The admin port: `/livez`, `/readyz`, `/metrics` over HTTP; on loopback, or as `remote.rs` has it.
 //!
 //! Liveness depends on nothing: it answers from the first second, while the node still waits for others. Readiness
-//! gives the reasons when it fails.
+//! gives the reasons when it fails. `/healthz` is another name for `/readyz`.
 #![allow(clippy::disallowed_methods)] // Production only: sockets.
 
 use std::future::Future;
@@ -61,6 +61,7 @@ pub async fn serve(
     let router = Router::new()
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
+        .route("/healthz", get(readyz))
         .route("/metrics", get(show_metrics))
         .with_state(probed);
     match access {

@@ -59,7 +59,7 @@ pub struct IdentityNewArgs {
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
     /// Import the Ed25519 signing key from this file instead of generating a new one. The file must be a JSON identity
-    /// file in which the keys are written in hexadecimal
+    /// file of unibus 0.9, or another one in which the keys are written in base64 or hexadecimal
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
     #[allow(missing_docs)]

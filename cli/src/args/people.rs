@@ -83,7 +83,7 @@ pub enum UserCommand {
 /// Adds a user, who can then sign in
 ///
 /// Adding the same user with the same key again succeeds and changes nothing. If a user with this name already exists
-/// with a different key, the command fails and the existing user is unchanged.
+/// with a different key, or with another role than --role names, the command fails and the existing user is unchanged.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -94,12 +94,14 @@ pub enum UserCommand {
 pub struct UserAddArgs {
     /// The user's name in this cluster
     pub handle: Handle,
-    /// The user's public key file: HANDLE.pub, written by `identity new`
-    #[arg(long, value_name = "FILE")]
+    /// The user's public key file: HANDLE.pub, written by `identity new`. You can also give the Ed25519 public key
+    /// itself, as 64 hexadecimal digits
+    #[arg(long, visible_alias = "sign-pub", value_name = "FILE|HEX")]
     pub key: PathBuf,
-    /// The user's cluster-wide role. No role, not even `admin`, by itself allows the user to read a room
-    #[arg(long, value_enum, default_value_t = RoleArg::Member)]
-    pub role: RoleArg,
+    /// The user's cluster-wide role. No role, not even `admin`, by itself allows the user to read a room [default:
+    /// member]
+    #[arg(long, value_enum)]
+    pub role: Option<RoleArg>,
 }
 
 /// A role in the cluster.

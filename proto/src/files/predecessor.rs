@@ -1,9 +1,11 @@
 //! Identity files for `identity new --from`: JSON with a signing key (Ed25519) and a key for agreement, both in
-//! hexadecimal. The signing key becomes the user's key; the other one belonged to a device, and devices are created
-//! anew.
+//! base64 or hexadecimal. The signing key becomes the user's key; the other one belonged to a device, and devices are
+//! created anew.
 
 use std::path::Path;
 
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use ed25519_dalek::SigningKey;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -36,7 +38,7 @@ fn find(text: &str) -> Result<SigningKey, String> {
         return Err(format!(
             "cannot tell which key to import: the file has {} secret signing keys, expected exactly one. A signing \
              key is a JSON field whose name contains \"sign\" or \"ed25519\" but not \"pub\" or \"verify\", and \
-             whose value is 64 or 128 hexadecimal digits. The fields with such a value are: [{}]",
+             whose value is 32 or 64 bytes in base64 or hexadecimal. The fields with such a value are: [{}]",
             secret.len(),
             names.join(", ")
         ));
@@ -52,8 +54,7 @@ fn find(text: &str) -> Result<SigningKey, String> {
     }
 }
 
-/// Collects all fields that hold 32 or 64 bytes in hexadecimal, with their names in lower case, preceded by those of
-/// the fields around them.
+/// Collects all fields that hold a key, with their names in lower case, preceded by those of the fields around them.
 fn collect(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<Vec<u8>>)>) {
     match value {
         Value::Object(object) => {
@@ -62,16 +63,45 @@ fn collect(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<Vec<u8
                 collect(&name, value, fields);
             }
         }
-        Value::String(text) if [64, 128].contains(&text.len()) => {
-            fields.extend(hex::decode(text).ok().map(|bytes| (name.to_owned(), Zeroizing::new(bytes))));
-        }
+        Value::String(text) => fields.extend(decode(text).map(|bytes| (name.to_owned(), bytes))),
         _ => {}
     }
+}
+
+/// Decodes 32 or 64 bytes from hexadecimal, or from base64 of either alphabet, with or without padding. The length of
+/// the text tells the two apart.
+fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
+    let digits = text.trim().trim_end_matches('=');
+    let bytes = match digits.len() {
+        64 | 128 => hex::decode(digits).ok(),
+        43 | 86 => STANDARD_NO_PAD.decode(digits).or_else(|_| URL_SAFE_NO_PAD.decode(digits)).ok(),
+        _ => None,
+    };
+    bytes.map(Zeroizing::new)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_in_base64_are_read_in_both_alphabets_with_and_without_padding() {
+        use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+
+        // These bytes need the two digits in which the alphabets differ.
+        let key = SigningKey::from_bytes(&[0xfb; 32]);
+        for engine in [STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD] {
+            for secret in [&key.to_bytes()[..], &key.to_keypair_bytes()[..]] {
+                let text = serde_json::json!({
+                    "sign_pub": engine.encode(key.verifying_key()),
+                    "sign_priv": engine.encode(secret),
+                    "kex_pub": engine.encode([8; 32]),
+                    "kex_priv": engine.encode([9; 32]),
+                });
+                assert_eq!(find(&text.to_string()).as_ref().map(SigningKey::to_bytes), Ok([0xfb; 32]), "{text}");
+            }
+        }
+    }
 
     #[test]
     fn the_signing_key_is_found_by_what_it_is() {

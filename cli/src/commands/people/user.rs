@@ -82,8 +82,21 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
     }
 }
 
-/// Reads the public card of a user for `user VERB`.
+/// Reads the public card of a user for `user VERB`. `key` is a file, or else the public key in hexadecimal.
 fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
+    // Fewer digits may well be the name of a missing file.
+    let is_key = |text: &&str| text.len() >= 32 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if let Some(digits) = key.to_str().map(str::trim).filter(is_key).filter(|_| !key.exists()) {
+        let mut user_key = [0; 32];
+        // The digits are not repeated, as 128 of them are a secret key.
+        ::hex::decode_to_slice(digits, &mut user_key).map_err(|_| {
+            Failure::usage(format!(
+                "{verb} user {handle}: --key: found {} hexadecimal digits, expected the 64 of a public signing key",
+                digits.len()
+            ))
+        })?;
+        return Ok(PublicCard { handle: handle.clone(), user_key });
+    }
     let card = PublicCard::load(key).map_err(|error| {
         Failure::local(format!("{verb} user {handle}: --key {error}"))
             .remedy(format!("ask the user to run `unibusctl identity new {handle}` and send you {handle}.pub"))
@@ -123,18 +136,26 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
 async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     let card = load_card("add", &args.handle, &args.key)?;
     let client = Session::open(global, out)?.client;
-    let answer = client.add_user(&card, args.role.into()).await.during(format!("add user {}", args.handle)).map_err(
-        |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
-            true => failure.remedy(format!(
-                "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
+    let role = args.role.map_or(UserRole::Member, UserRole::from);
+    let answer =
+        client.add_user(&card, role).await.during(format!("add user {}", args.handle)).map_err(
+            |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
+                true => failure.remedy(format!(
+                    "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
                  replace it with: unibusctl user rekey {0} --key {1}",
-                args.handle,
-                args.key.display()
-            )),
-            false => failure,
-        },
-    )?;
+                    args.handle,
+                    args.key.display()
+                )),
+                false => failure,
+            },
+        )?;
     let user = answer.user.unwrap_or_default();
+    if args.role.is_some() && user.role() != role {
+        let [found, wanted] = [user.role(), role].map(role_name);
+        let message =
+            format!("add user {}: the user exists as {found}, expected {wanted}; nothing was changed", args.handle);
+        return Err(Failure::local(message).remedy(format!("unibusctl user role {} {wanted}", args.handle)));
+    }
     out.either(
         "user_add",
         || {
