@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use unibus_client::{ProfileChoice as Source, Profiles, learnt_path};
-use unibus_proto::files::{FileError, Profile, config_dir, profile_path};
+use unibus_proto::files::{FileError, PUBLIC_MODE, Profile, config_dir, profile_path, rewrite};
 
 use crate::exit::{Failure, Result};
 
@@ -110,9 +110,8 @@ impl Store {
     /// Selects a profile for later commands.
     pub fn set_current(&self, name: &str) -> Result<()> {
         self.load(name)?;
-        let (path, fresh) = (self.current_path(), self.dir.join(format!("current.{}.tmp", std::process::id())));
-        fs::write(&fresh, format!("{name}\n"))
-            .and_then(|()| fs::rename(&fresh, &path))
+        let path = self.current_path();
+        rewrite(&path, format!("{name}\n").as_bytes(), PUBLIC_MODE)
             .map_err(|error| Failure::local(format!("{}: {error}", path.display())))
     }
 

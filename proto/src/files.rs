@@ -4,6 +4,7 @@
 mod credentials;
 mod identity;
 mod predecessor;
+mod rewrite;
 mod sealed;
 mod token;
 
@@ -20,6 +21,7 @@ use crate::signed::sha256;
 pub use credentials::{CredentialBundle, holds_secret};
 pub use identity::Identity;
 pub use predecessor::predecessors_key;
+pub use rewrite::{PRIVATE_MODE, PUBLIC_MODE, inherit_access, rewrite};
 pub use token::{Correspondence, JoinToken};
 
 const CARD_FORMAT: &str = "unibus.public.v1";
@@ -146,9 +148,7 @@ impl Profile {
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(fail)?;
         }
-        let fresh = path.with_extension(format!("{}.tmp", std::process::id()));
-        let written = fs::write(&fresh, to_json(self)).and_then(|()| fs::rename(&fresh, path));
-        written.map_err(fail)
+        rewrite(path, to_json(self).as_bytes(), PUBLIC_MODE).map_err(fail)
     }
 }
 
@@ -223,13 +223,7 @@ fn to_json(value: &impl Serialize) -> String {
 
 /// Replaces a private file atomically.
 fn replace(path: &Path, text: &str) -> Result<(), FileError> {
-    let fail = |error| FileError::Io { path: path.into(), error };
-    let fresh = path.with_extension("new");
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(fail(error)),
-        _ => write_new(&fresh, text)?,
-    }
-    fs::rename(&fresh, path).map_err(fail)
+    rewrite(path, text.as_bytes(), PRIVATE_MODE).map_err(|error| FileError::Io { path: path.into(), error })
 }
 
 /// The user of an identity file. A sealed file stays sealed.

@@ -26,7 +26,7 @@ pub mod id;
 #[cfg(feature = "files")]
 pub mod input;
 pub mod limits;
-#[cfg(feature = "backup")]
+#[cfg(feature = "files")]
 mod os;
 pub mod position;
 pub mod principal;

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::RwLock;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
+use unibus_proto::files::inherit_access;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
@@ -137,7 +138,12 @@ impl CertificateSource {
         let source = Self { files: trial.clone(), ..self.clone() };
         let checked = tried.and_then(|()| {
             let renewed = source.load(Some(cluster)).map_err(|found| found.join("; "))?;
-            self.check_vouched(cluster, &renewed.peer, &source)
+            self.check_vouched(cluster, &renewed.peer, &source)?;
+            places.iter().try_for_each(|(_, trial, file)| {
+                let path = self.dir.join(file);
+                let inherited = fs::File::open(self.dir.join(trial)).and_then(|fresh| inherit_access(&fresh, &path));
+                inherited.map_err(|error| format!("{}: {error}", path.display()))
+            })
         });
         places.iter().try_for_each(|(_, trial, file)| match &checked {
             Ok(()) => fs::rename(self.dir.join(trial), self.dir.join(file)).map_err(|error| error.to_string()),

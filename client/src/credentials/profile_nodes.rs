@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use unibus_proto::files::{PUBLIC_MODE, rewrite};
 
 use crate::transport::platform::Platform;
 use crate::{Client, ClientConfig};
@@ -84,10 +85,9 @@ impl ProfileNodes {
         if is_known {
             fs::remove_file(&path)?;
         } else {
-            let fresh = path.with_extension(format!("nodes.{}.tmp", std::process::id()));
             let mut text = serde_json::to_string_pretty(&now)?;
             text.push('\n');
-            fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path))?;
+            rewrite(&path, text.as_bytes(), PUBLIC_MODE)?;
         }
         self.learnt = now;
         Ok(true)

@@ -122,9 +122,7 @@ impl CredentialBundle {
 
     /// Replaces the bundle's file atomically.
     pub fn replace(&self, path: &Path) -> Result<(), FileError> {
-        let fresh = path.with_added_extension(format!("{}.tmp", std::process::id()));
-        self.save(&fresh)?;
-        std::fs::rename(&fresh, path).map_err(|error| FileError::Io { path: path.into(), error })
+        super::replace(path, &self.to_line())
     }
 
     fn to_line(&self) -> Zeroizing<String> {

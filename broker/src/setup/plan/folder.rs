@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use ed25519_dalek::SigningKey;
 use rcgen::PublicKeyData;
+use unibus_proto::files::{PRIVATE_MODE, rewrite};
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::address;
 use zeroize::Zeroizing;
@@ -275,14 +276,7 @@ pub(super) fn certify_host(
 
 /// Replaces a private file atomically.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), PlanError> {
-    let new = path.with_extension("new");
-    let failed = |cause| PlanError::Write { path: path.into(), cause };
-    match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
-        _ => {}
-    }
-    write_file(&new, bytes)?;
-    std::fs::rename(&new, path).map_err(failed)
+    rewrite(path, bytes, PRIVATE_MODE).map_err(|cause| PlanError::Write { path: path.into(), cause })
 }
 
 /// Writes a new file that only its owner may read.

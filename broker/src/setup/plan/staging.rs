@@ -1,11 +1,13 @@
 //! Applies a change of a plan as a whole: files are first written to a folder beside their destination, and moved
-//! once all of them exist.
+//! once all of them exist. A replaced file keeps its owner and mode, and a new one belongs to the plan's owner.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
+use unibus_proto::files::inherit_access;
 
 use super::PlanError;
 use super::folder::create_dir;
@@ -66,7 +68,12 @@ impl Staging {
     /// Moves the folder `name` into the plan in `out`.
     pub fn move_folder(&self, name: &str, out: &Path) -> Result<PathBuf, PlanError> {
         let folder = out.join(name);
-        rename(&self.dir.join(name), &folder)?;
+        let staged = self.dir.join(name);
+        for file in names(&staged)? {
+            give_to_owner_of(out, &staged.join(file))?;
+        }
+        give_to_owner_of(out, &staged)?;
+        rename(&staged, &folder)?;
         Ok(folder)
     }
 
@@ -75,9 +82,14 @@ impl Staging {
         let (from, to) = (self.dir.join(name), out.join(name));
         if !to.exists() {
             create_dir(&to)?;
+            give_to_owner_of(out, &to)?;
         }
         for file in names(&from)? {
-            rename(&from.join(&file), &to.join(&file))?;
+            let [staged, path] = [&from, &to].map(|folder| folder.join(&file));
+            give_to_owner_of(&to, &staged)?;
+            let inherited = File::open(&staged).and_then(|fresh| inherit_access(&fresh, &path));
+            inherited.map_err(|cause| PlanError::Write { path: path.clone(), cause })?;
+            rename(&staged, &path)?;
         }
         Ok(to)
     }
@@ -89,6 +101,15 @@ pub(super) fn names(dir: &Path) -> Result<Vec<PathBuf>, PlanError> {
     let mut names = read().map_err(|cause| PlanError::Write { path: dir.into(), cause })?;
     names.sort();
     Ok(names)
+}
+
+/// Gives a new file to the owner of `folder`, if root has written it.
+fn give_to_owner_of(folder: &Path, path: &Path) -> Result<(), PlanError> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let given = fs::metadata(folder).and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid())));
+    given.map_err(|cause| PlanError::Write { path: path.into(), cause })
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), PlanError> {

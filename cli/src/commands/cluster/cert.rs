@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use serde_json::{Value, json};
 use unibus_client::Client;
+use unibus_proto::files::{PUBLIC_MODE, rewrite};
 use unibus_proto::input::text;
 use unibus_proto::v1::{NodeApplication, NodeCertificate, NodeInfo, NodeState, NodeStatus, RenewCertificatesResponse};
 
@@ -118,8 +119,7 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     if known.is_empty() || new.is_empty() {
         return Ok(());
     }
-    let fresh = ca.with_extension("new");
-    fs::write(&fresh, format!("{trusted}{}", new.concat())).and_then(|()| fs::rename(&fresh, ca)).map_err(|error| {
+    rewrite(ca, format!("{trusted}{}", new.concat()).as_bytes(), PUBLIC_MODE).map_err(|error| {
         failed(ca, error).remedy(
             "the plan's new certificate authorities must be added to this file; run this command as the file's owner",
         )

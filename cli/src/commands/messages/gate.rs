@@ -1,13 +1,12 @@
 //! `gate`.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
+use unibus_proto::files::{PRIVATE_MODE, rewrite};
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
@@ -59,7 +58,7 @@ fn add_token(
     );
     // The file is written only if the gate would accept it.
     config::Config::parse(path, &written)?;
-    replace(path, &written).map_err(failed)?;
+    rewrite(path, written.as_bytes(), PRIVATE_MODE).map_err(failed)?;
     out.either("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
     out.hint(format!(
         "the token's hash was added to {}; the token itself is not stored\nnext: unibusctl gate --config {}",
@@ -74,22 +73,6 @@ fn mint() -> Zeroizing<String> {
     let mut bytes = Zeroizing::new([0; 32]);
     fill(&mut *bytes);
     Zeroizing::new(format!("ubg_{}", URL_SAFE_NO_PAD.encode(*bytes)))
-}
-
-/// Replaces a file atomically. An existing one keeps its permissions.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
-    let fresh = path.with_extension(format!("{}.tmp", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).and_then(|()| {
-        if let Ok(before) = fs::metadata(path) {
-            fs::set_permissions(&fresh, before.permissions())?;
-        }
-        fs::rename(&fresh, path)
-    });
-    if written.is_err() {
-        drop(fs::remove_file(&fresh));
-    }
-    written
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! `trust`, and the trust files that other commands write for new identities.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde_json::json;
 use unibus_client::e2e::Trust;
 use unibus_client::{Client, Unibus};
-use unibus_proto::files::trust_path;
+use unibus_proto::files::{PUBLIC_MODE, rewrite, trust_path};
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -15,7 +15,6 @@ use unibus_proto::subject::Subject;
 use crate::args::{Global, TrustCommand, TrustExportArgs};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
-use crate::random::random_word;
 use crate::session::{During, Session, sealer};
 
 const STEP: &str = "export the trust file";
@@ -103,15 +102,6 @@ fn replaced_by_export(path: &Path) -> Result<Trust> {
 
 /// Writes a file atomically, so that a program that starts meanwhile never reads a part of it.
 fn write(path: &Path, text: &str) -> Result<()> {
-    let fresh = path.with_added_extension(format!("{}.tmp", random_word()));
-    let attempt = || -> io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create_new(true).open(&fresh)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&fresh, path)
-    };
-    attempt().map_err(|error| {
-        fs::remove_file(&fresh).ok();
-        Failure::local(format!("write {}: {error}", path.display()))
-    })
+    rewrite(path, text.as_bytes(), PUBLIC_MODE)
+        .map_err(|error| Failure::local(format!("write {}: {error}", path.display())))
 }
