@@ -9,6 +9,7 @@ mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]
 mod forms;
 mod gate;
+mod hosts;
 mod live;
 mod node;
 mod offline;

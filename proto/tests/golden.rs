@@ -56,6 +56,7 @@ fn every_kind_of_command() {
             Command::CommandBatch(_) => "command-batch",
             Command::NodeAdd(_) => "node-add",
             Command::NodeDrain(_) => "node-drain",
+            Command::NodeMove(_) => "node-move",
             Command::NodeRemove(_) => "node-remove",
             Command::NodeGone(_) => "node-gone",
             Command::GrantChange(_) => "grant-change",
@@ -88,7 +89,7 @@ fn every_kind_of_command() {
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 45, "one of each kind");
+    assert_eq!(ex::commands().len(), 46, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }

@@ -5,10 +5,10 @@ use unibus_proto::v1::cluster_service_server::ClusterService;
 use unibus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetConfigRequest, GetConfigResponse,
     GetStatusRequest, GetStatusResponse, GetTopologyRequest, GetTopologyResponse, ListGroupsRequest,
-    ListGroupsResponse, ListNodesRequest, ListNodesResponse, ReadAuditRequest, ReadAuditResponse, RemoveNodeRequest,
-    RemoveNodeResponse, RenewCertificatesRequest, RenewCertificatesResponse, ReplaceNodeRequest, ReplaceNodeResponse,
-    SnapshotRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, UndrainNodeRequest,
-    UndrainNodeResponse, VerifyRequest, VerifyResponse,
+    ListGroupsResponse, ListNodesRequest, ListNodesResponse, MoveNodeRequest, MoveNodeResponse, ReadAuditRequest,
+    ReadAuditResponse, RemoveNodeRequest, RemoveNodeResponse, RenewCertificatesRequest, RenewCertificatesResponse,
+    ReplaceNodeRequest, ReplaceNodeResponse, SnapshotRequest, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse, VerifyRequest, VerifyResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -99,6 +99,12 @@ impl<E: Env> ClusterService for Api<E> {
         let UndrainNodeRequest { request_id, node } = request.into_inner();
         let node = self.service.drain_node(&caller, request_id, &node, false).await;
         answer(node.map(|node| UndrainNodeResponse { node: Some(node) }))
+    }
+
+    async fn move_node(&self, request: Request<MoveNodeRequest>) -> Result<Response<MoveNodeResponse>, Status> {
+        let caller = caller(&request)?;
+        let node = self.service.move_node(&caller, request.into_inner()).await;
+        answer(node.map(|node| MoveNodeResponse { node: Some(node) }))
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {

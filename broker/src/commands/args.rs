@@ -52,7 +52,7 @@ pub enum Command {
     CheckConfig(CheckConfig),
     /// Check whether this machine's disk, clock, limits, memory and network are good enough for a node
     CheckHost(CheckHost),
-    /// Run a node
+    /// Run a node. Started as root, it continues as the system user that owns the node's keys
     Run(Run),
     /// Query the liveness, readiness or metrics of the node on this host
     Probe(Probe),
@@ -262,6 +262,9 @@ pub struct Admit {
     /// Issue new certificates for the existing node with this name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "replaces"])]
     pub renew: Option<String>,
+    /// Admit nothing, and record the new addresses of an existing node
+    #[arg(long, num_args = 3, value_names = ["NAME", "PEER", "CLIENT"], conflicts_with_all = ["name", "renew"])]
+    pub moved: Vec<String>,
 }
 
 /// Arguments of `check-config`.
@@ -341,13 +344,12 @@ pub struct CheckHost {
 #[derive(Debug, Args)]
 #[command(after_help = "Use this command only when a majority of the hosts, such as two of three, are permanently \
                   lost together with their disks. Messages that were stored only on those hosts cannot be recovered. \
-                  Stop the node on this host first. Run the command as the system user that runs the node, so that \
-                  the node can access the files that the command writes. Without --others-are-lost, the command only \
-                  reports what it would do.
+                  Stop the node on this host first. Started as root, the command continues as the system user that \
+                  owns the node's keys. Without --others-are-lost, the command only reports what it would do.
 
 Examples:
-  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml
-  sudo -u unibus unibus-node recover --config /etc/unibus/node.toml \\
+  sudo unibus-node recover --config /etc/unibus/node.toml
+  sudo unibus-node recover --config /etc/unibus/node.toml \\
     --others-are-lost")]
 pub struct Recover {
     /// Configuration file (node.toml) of the node on this host

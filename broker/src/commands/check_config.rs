@@ -4,32 +4,28 @@
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process;
 
 use rustix::fs::FlockOperation;
+use unibus_proto::input::address;
 use unibus_raft_store::identity::{Agreed, LOCK};
 use unibus_raft_store::{Identity, StoreConfig};
 
-use super::args::CheckConfig;
+use super::owner;
+use crate::cluster::formation;
 use crate::env::{ProductionEnv, listen, telemetry};
-use crate::setup::config;
 use crate::setup::resolve::{self, Resolved};
+use crate::setup::{config, tls};
 
-/// Checks a configuration as the node's user would load it, and prints or returns what was found.
-pub async fn run(args: &CheckConfig) -> Result<(), String> {
-    let path = &args.config;
-    let overrides = config::own_overrides().map_err(|error| error.to_string())?;
-    let file = config::load(path, &overrides).map_err(|error| error.to_string())?;
-    become_user_of(path, &file);
+/// Checks a configuration as this user would load it, and prints or returns what was found.
+pub async fn run(path: &Path, file: &config::NodeFile) -> Result<(), String> {
     let mut runs = false;
     let mut problems: Vec<String> = file.log.as_deref().and_then(telemetry::misread_level).into_iter().collect();
-    match resolve::resolve(path, &file) {
+    match resolve::resolve(path, file) {
         Ok(resolved) => {
             runs = is_locked(&resolved.data_dir);
             problems.extend(check_surroundings(&resolved, runs));
+            problems.extend(owner::check_files(&resolved.data_dir).err());
             problems.extend(check_data(resolved).await.err());
         }
         Err(found) => problems.extend(found),
@@ -44,22 +40,6 @@ pub async fn run(args: &CheckConfig) -> Result<(), String> {
         return Ok(());
     }
     Err(resolve::listed(path, &problems))
-}
-
-/// Continues as the owner of the node's keys, if this process is root: root may do what the node's user may not.
-fn become_user_of(path: &Path, file: &config::NodeFile) {
-    let key = path.parent().unwrap_or(Path::new("")).join(&file.tls.sign_key);
-    let Ok(owner) = fs::metadata(key) else { return };
-    if !rustix::process::geteuid().is_root() || owner.uid() == 0 {
-        return;
-    }
-    let Ok(program) = std::env::current_exe() else { return };
-    eprintln!("checked as user {}, who owns the node's keys", owner.uid());
-    let error =
-        process::Command::new(program).args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec();
-    eprintln!(
-        "that user cannot run this program ({error}), so the checks ran as root and may miss permission problems"
-    );
 }
 
 /// Returns whether a process has locked the data directory, as the node does while it runs.
@@ -105,8 +85,8 @@ pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
     problems
 }
 
-/// Checks that the data directory belongs to this node and was written with its current settings. Changes nothing in
-/// it. Must be called within a runtime.
+/// Checks that the data directory belongs to this node and was written with its current settings, and that an
+/// edited address can work. Changes nothing in the directory. Must be called within a runtime.
 pub async fn check_data(resolved: Resolved) -> Result<(), String> {
     // The store is read through an environment, which needs a network; it sends nothing.
     let resolved = Resolved { listen_peer: (Ipv4Addr::LOCALHOST, 0).into(), ..resolved };
@@ -125,6 +105,9 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
             plan.cluster
         ));
     }
+    if formation::is_edited(&env, dir, &plan).await {
+        check_own_address(&resolved)?;
+    }
     let written = Agreed::load(&env, dir).await.map_err(|error| error.to_string())?;
     let now = Agreed::of(&StoreConfig { groups: plan.groups(), ..resolved.store });
     match written.and_then(|written| written.differs(now)) {
@@ -138,4 +121,22 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
         )),
         None => Ok(()),
     }
+}
+
+/// Checks that the certificate of the client port is valid for the node's client address.
+fn check_own_address(resolved: &Resolved) -> Result<(), String> {
+    let own = resolved.plan.node(resolved.node).and_then(|own| address::split(&own.client_address));
+    let Some((host, _)) = own else { return Ok(()) };
+    let source = &resolved.certificate_source;
+    let chain = tls::load_chain(&source.dir.join(&source.files.client_cert)).map_err(|error| error.to_string())?;
+    if chain.first().is_some_and(|certificate| tls::is_valid_for(certificate, host)) {
+        return Ok(());
+    }
+    Err(format!(
+        "cluster.node.client: found {host} for this node, but its certificate is not valid for that host, so clients \
+         cannot connect. Editing node.toml does not change a node's address: start the node, and run `unibusctl node \
+         move {} --host {host}` on the machine that has the plan. If the node has already been moved to another \
+         host, write that one here",
+        resolved.name
+    ))
 }

@@ -6,6 +6,7 @@ pub mod check_config;
 pub mod check_host;
 pub mod dev;
 pub mod join;
+mod owner;
 pub mod plan;
 pub mod probe;
 pub mod program;

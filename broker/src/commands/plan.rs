@@ -158,6 +158,9 @@ fn tell_added(plan: &Plan, folders: &[PathBuf]) -> Result<(), String> {
 
 /// Answers a host that asks to join: standard input has its application, standard output gets its admission.
 pub fn admit(args: &Admit) -> Result<(), String> {
+    if let [name, peer, client] = &args.moved[..] {
+        return plan::record_move(name, peer, client, &args.plan).map_err(|error| error.to_string());
+    }
     let mut application = Vec::new();
     std::io::stdin().read_to_end(&mut application).map_err(|error| format!("read the application: {error}"))?;
     let application = NodeApplication::decode(&*application).map_err(|error| format!("the application: {error}"))?;

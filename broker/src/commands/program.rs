@@ -8,8 +8,8 @@ use clap::{CommandFactory, Parser};
 use unibus_proto::input::text;
 use unibus_proto::version::VERSION;
 
-use super::args::{Admin, Cli, Command, Join, Recover, Run};
-use super::{admin_add, check_config, check_host, dev, join, plan, probe, recover, restore, run};
+use super::args::{Admin, CheckConfig, Cli, Command, Join, Recover, Run};
+use super::{admin_add, check_config, check_host, dev, join, owner, plan, probe, recover, restore, run};
 use crate::env::telemetry;
 use crate::setup::{config, resolve};
 
@@ -43,7 +43,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
         Command::Dev(args) => block_on(dev::run(&args)),
         Command::Demo(args) => block_on(dev::demo(&args)),
         Command::Plan(args) => plan::run(&args),
-        Command::CheckConfig(args) => block_on(check_config::run(&args)),
+        Command::CheckConfig(args) => check_node(&args),
         Command::CheckHost(args) => check_host::run(&args),
         Command::Run(args) => run_node(&args),
         Command::Probe(args) => block_on(probe::run(&args)),
@@ -80,11 +80,19 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
     outcome
 }
 
+fn check_node(args: &CheckConfig) -> Result<(), String> {
+    let overrides = config::own_overrides().map_err(|error| error.to_string())?;
+    let file = config::load(&args.config, &overrides).map_err(|error| error.to_string())?;
+    owner::switch_to_check(&args.config, &file)?;
+    block_on(check_config::run(&args.config, &file))
+}
+
 fn run_node(args: &Run) -> Result<(), String> {
     let path = &args.config;
     let from_env = config::own_overrides().map_err(|error| error.to_string())?;
     let from_flags = args.overrides();
     let file = config::load(path, &[&from_env[..], &from_flags].concat()).map_err(|error| error.to_string())?;
+    owner::switch_to_write(path, &file)?;
     let mut resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
     resolved.effective = config::effective(path, &file, &from_env, &from_flags).map_err(|error| error.to_string())?;
     let _telemetry = telemetry::start(file.log.as_deref(), resolve::log_format(&file)?, &resolved.name)?;
@@ -93,17 +101,23 @@ fn run_node(args: &Run) -> Result<(), String> {
     }
     telemetry::abort_on_panic();
     let with_stdin = args.exit_with_stdin;
-    block_on(run::run(resolved, async move {
+    let data_dir = resolved.data_dir.clone();
+    let ran = block_on(run::run(resolved, async move {
         if let Err(error) = run::stop_requested(with_stdin).await {
             tracing::error!(%error, "listen for signals");
         }
-    }))
+    }));
+    ran.map_err(|why| match owner::check_files(&data_dir) {
+        Ok(()) => why,
+        Err(foreign) => format!("{why}\n{foreign}"),
+    })
 }
 
 fn recover_node(args: &Recover) -> Result<(), String> {
     let path = &args.config;
     let overrides = config::own_overrides().map_err(|error| error.to_string())?;
     let file = config::load(path, &overrides).map_err(|error| error.to_string())?;
+    owner::switch_to_write(path, &file)?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
     let _telemetry = telemetry::start(Some("warn"), resolve::log_format(&file)?, &resolved.name)?;
     block_on(recover::run(resolved, args.others_are_lost))

@@ -13,6 +13,7 @@ use unibus_raft_store::env::{Lane, Net};
 use unibus_raft_store::identity::Agreed;
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
+use crate::cluster::formation;
 use crate::cluster::members::{id_of, state};
 use crate::cluster::peer::quic::QuicNet;
 use crate::env::ProductionEnv;
@@ -52,6 +53,9 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
     println!("{name} has {entries} entries in its logs; the other nodes of its cluster are {names}");
+    if formation::is_edited(&env, &config.dir, &plan).await {
+        net.keep_peers_as_fallbacks();
+    }
     let alive = answering(&net, &others).await;
     if !alive.is_empty() {
         return Err(format!(

@@ -22,6 +22,7 @@ use crate::api::admin::{self, Probe, Probed};
 use crate::api::local::LocalSocket;
 use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
+use crate::cluster::formation;
 use crate::env::{ProductionEnv, align_ticks, listen, supervisor};
 use crate::node::{Node, NodeConfig};
 use crate::setup::plan::Plan;
@@ -44,6 +45,9 @@ pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(
     let admin_access = resolved.admin_access.clone().map(|access| (access, ports.client.tls()));
     let mut admin = tokio::spawn(admin::serve(ports.admin, probed.clone(), admin_access, until(stopped.clone())));
     let env = ProductionEnv::new(net.0.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
+    if formation::is_edited(&env, &data_dir, &net.1).await {
+        net.0.keep_peers_as_fallbacks();
+    }
     let name = resolved.name.clone();
     tracing::info!(
         node = %resolved.node, %name, cluster = %net.1.cluster, peer = %resolved.listen_peer,

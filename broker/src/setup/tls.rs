@@ -251,3 +251,10 @@ impl ClientTls {
         self.0.read().clone()
     }
 }
+
+/// Returns true if a client that connects to `host`, a DNS name or an IP address, accepts the names in `certificate`.
+pub fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(parsed) = rustls::server::ParsedCertificate::try_from(certificate) else { return false };
+    let name = rustls_pki_types::ServerName::try_from(host);
+    name.is_ok_and(|name| rustls::client::verify_server_name(&parsed, &name).is_ok())
+}

@@ -139,6 +139,7 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::MessageErase(_)
         | Command::NodeAdd(_)
         | Command::NodeDrain(_)
+        | Command::NodeMove(_)
         | Command::NodeRemove(_)
         | Command::NodeGone(_)
         | Command::AccessChanged(_)

@@ -121,6 +121,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("node join-token create", Write, "admin of the cluster", "join_token"),
     ("node drain", Write, "admin of the cluster", "node"),
     ("node undrain", Write, "admin of the cluster", "node"),
+    ("node move", Write, "admin of the cluster", "node"),
     ("node remove", Destroy, "admin of the cluster", "node"),
     ("node replace", Destroy, "admin of the cluster", "node"),
     ("profile add", Write, "none: a file here", "profile"),

@@ -60,7 +60,7 @@ pub use grant::{AuthCommand, GrantArgs, GrantCommand, RightArg};
 pub use group::{ConfigCommand, GroupCommand, VerifyArgs};
 pub use key::{KeyBackupCommand, KeyCommand};
 pub use mcp::McpArgs;
-pub use node::{JoinTokenArgs, JoinTokenCommand, NodeArgs, NodeCommand};
+pub use node::{JoinTokenArgs, JoinTokenCommand, NodeArgs, NodeCommand, NodeMoveArgs};
 pub use org::{ApplyArgs, Removal};
 #[cfg(test)]
 pub use people::RoleArg;
@@ -362,7 +362,7 @@ pub enum Command {
         after_help = "Next: unibusctl status"
     )]
     Config(ConfigCommand),
-    /// Lists, drains, adds, removes and replaces the nodes of the cluster
+    /// Lists, drains, moves, adds, removes and replaces the nodes of the cluster
     #[command(
         subcommand,
         before_help = "Examples:
@@ -445,7 +445,7 @@ Cluster:
   group        Lists the Raft groups and moves their leaders
   cert         Shows and renews the nodes' TLS certificates
   config       Shows the configuration of a running node
-  node         Lists, drains, adds, removes and replaces the nodes of the cluster
+  node         Lists, drains, moves, adds, removes and replaces the nodes of the cluster
 Tools:
   bench        Measures throughput and latency
   profile      Manages profiles: a cluster's addresses and the identity to sign in with

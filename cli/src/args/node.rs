@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Subcommand, value_parser};
+use unibus_proto::input::address;
 
 use crate::parse;
 
@@ -57,6 +58,8 @@ pub enum NodeCommand {
     /// then safe to drain the next node.
     #[command(before_help = "Examples:\n  unibusctl node undrain n2", after_help = "Next: unibusctl node list")]
     Undrain(NodeArgs),
+    #[allow(missing_docs)]
+    Move(NodeMoveArgs),
     /// Permanently removes a node from the cluster
     ///
     /// The node transfers the leadership of its Raft groups to other nodes, leaves every group and is disconnected. The
@@ -116,6 +119,43 @@ pub struct JoinTokenArgs {
     /// Output file for the token (mode 0600); by default the token is printed as the first line of standard output
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
+}
+
+/// Changes the address of a node, after its host got another IP address or DNS name
+///
+/// The node keeps its data, and must already be running at the new address. The command tells the other nodes and the
+/// clients, gives the node a certificate for the new host, and updates the plan. Run it on the machine that has the
+/// folder written by `unibus-node plan`. It is safe to repeat.
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:
+  unibusctl node move n3 --host 10.0.0.9
+  unibusctl node move n3 --peer-host 192.168.0.9",
+    after_help = "Next: unibusctl status",
+    group = clap::ArgGroup::new("address")
+        .required(true)
+        .multiple(true)
+        .args(["host", "peer_host", "client_port", "peer_port"])
+)]
+pub struct NodeMoveArgs {
+    /// Name or id of the node
+    #[arg(value_name = "NODE")]
+    pub which: String,
+    /// New DNS name or IP address of the node. The other nodes use it too, unless the node has a separate peer host
+    #[arg(long, value_parser = address::host)]
+    pub host: Option<String>,
+    /// New DNS name or IP address at which the other nodes reach the node, if it differs from --host
+    #[arg(long, value_name = "HOST", value_parser = address::host)]
+    pub peer_host: Option<String>,
+    /// New TCP port at which clients reach the node
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub client_port: Option<u16>,
+    /// New UDP port at which the other nodes reach the node
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub peer_port: Option<u16>,
+    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
+    #[arg(long, value_name = "DIR", default_value = "plan")]
+    pub plan: PathBuf,
 }
 
 /// The node that a change is about, and whether to wait for its completion.

@@ -13,6 +13,7 @@ unary!(read nodes_list, ClusterServiceClient, list_nodes, v1::ListNodesRequest, 
 unary!(node_add, ClusterServiceClient, add_node, v1::AddNodeRequest, v1::AddNodeResponse);
 unary!(node_drain, ClusterServiceClient, drain_node, v1::DrainNodeRequest, v1::DrainNodeResponse);
 unary!(node_undrain, ClusterServiceClient, undrain_node, v1::UndrainNodeRequest, v1::UndrainNodeResponse);
+unary!(node_move, ClusterServiceClient, move_node, v1::MoveNodeRequest, v1::MoveNodeResponse);
 unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1::RemoveNodeResponse);
 unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
 unary!(
@@ -56,6 +57,18 @@ impl<P: Platform> Client<P> {
     pub async fn undrain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::UndrainNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_undrain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Changes the addresses (host:port) at which the other nodes and clients reach a node (name or id). For a new host,
+    /// the node also needs [another certificate](Self::renew_certificates).
+    pub async fn move_node(&self, node: &str, peer_address: &str, client_address: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::MoveNodeRequest {
+            request_id: self.request_id(),
+            node: node.into(),
+            peer_address: peer_address.into(),
+            client_address: client_address.into(),
+        };
+        Ok(self.core.node_move(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
     /// Removes a node (name or id) for good. The groups follow.

@@ -175,6 +175,7 @@ impl NodeBook {
         for node in topology.nodes.iter().filter(|node| !node.client_address.is_empty()) {
             for stale in self.entries.iter_mut().filter(|entry| entry.id == Some(NodeId(node.node_id))) {
                 stale.id = None;
+                stale.name.clear();
             }
             let entry = self.entry(&node.client_address);
             entry.id = Some(NodeId(node.node_id));

@@ -17,6 +17,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
+use crate::error::cause::cause;
 use crate::{Error, ErrorCode, Platform};
 
 /// Time limit for connecting. A dead host does not answer a SYN, and the next node must still be tried within the
@@ -39,6 +40,8 @@ const FRAME_BYTES_MAX: u32 = 64 << 10;
 #[derive(Clone)]
 pub struct TokioPlatform {
     inner: Arc<Inner>,
+    /// An address, and the host that the certificate found there must be valid for.
+    moved: Option<Arc<(String, String)>>,
 }
 
 struct Inner {
@@ -75,7 +78,24 @@ impl TokioPlatform {
 
     fn with(authority: Option<Certificate>) -> Self {
         let inner = Inner { authority, random: SystemRandom::new(), started: Instant::now() };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(inner), moved: None }
+    }
+
+    /// Expects the node at `address` (host:port) to have a certificate for `former_host`, as a node does that has
+    /// moved and has no new certificate yet. Other addresses are verified as usual.
+    #[must_use]
+    pub fn moved_from(self, former_host: &str, address: &str) -> Self {
+        Self { moved: Some(Arc::new((address.into(), former_host.into()))), ..self }
+    }
+
+    /// Connects to `address` once, and verifies the certificate there. No request is sent.
+    pub async fn handshake(&self, address: &str) -> Result<(), Error> {
+        let failed = |error: tonic::transport::Error| Error::unreachable(address, &cause(&error));
+        let endpoint = self.endpoint(address).map_err(failed)?;
+        match tokio::time::timeout(KEEP_ALIVE_TIMEOUT, endpoint.connect()).await {
+            Ok(connected) => connected.map(drop).map_err(failed),
+            Err(_) => Err(Error::unreachable(address, &"the TLS handshake timed out")),
+        }
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
@@ -90,9 +110,11 @@ impl TokioPlatform {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX);
-        match &self.inner.authority {
-            Some(authority) => endpoint.tls_config(ClientTlsConfig::new().ca_certificate(authority.clone())),
-            None => Ok(endpoint),
+        let Some(authority) = &self.inner.authority else { return Ok(endpoint) };
+        let tls = ClientTlsConfig::new().ca_certificate(authority.clone());
+        match self.moved.as_deref() {
+            Some((moved, former_host)) if moved == address => endpoint.tls_config(tls.domain_name(former_host)),
+            _ => endpoint.tls_config(tls),
         }
     }
 }

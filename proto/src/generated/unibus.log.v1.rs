@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 70"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -156,6 +156,9 @@ pub mod proposal {
         /// meta: stores the signed notice of a restore. Known from level 9 on.
         #[prost(message, tag = "50")]
         RestoreNoticePut(super::RestoreNoticePut),
+        /// meta: changes the addresses of a node. Known from level 9 on.
+        #[prost(message, tag = "70")]
+        NodeMove(super::NodeMove),
     }
 }
 /// A node of the plan.
@@ -459,6 +462,28 @@ pub struct NodeDrain {
     pub actor: ::prost::alloc::string::String,
     /// The node and device of the request, or the local socket; not part of the request's identity.
     #[prost(string, tag = "5")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Changes the addresses of a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeMove {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The node.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// host:port at which the other nodes reach it.
+    #[prost(string, tag = "3")]
+    pub peer_address: ::prost::alloc::string::String,
+    /// host:port at which clients reach it.
+    #[prost(string, tag = "4")]
+    pub client_address: ::prost::alloc::string::String,
+    /// The requesting user.
+    #[prost(string, tag = "5")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket; not part of the request's identity.
+    #[prost(string, tag = "6")]
     pub origin: ::prost::alloc::string::String,
 }
 /// Removes a node from the cluster for good.

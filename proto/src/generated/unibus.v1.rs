@@ -10931,6 +10931,29 @@ pub struct UndrainNodeResponse {
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<NodeInfo>,
 }
+/// Changes the addresses of a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveNodeRequest {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Name or id.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// host:port at which the other nodes reach it.
+    #[prost(string, tag = "3")]
+    pub peer_address: ::prost::alloc::string::String,
+    /// host:port at which clients reach it.
+    #[prost(string, tag = "4")]
+    pub client_address: ::prost::alloc::string::String,
+}
+/// The recorded change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveNodeResponse {
+    /// The node after the change.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeInfo>,
+}
 /// Removes a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
@@ -11427,6 +11450,32 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("unibus.v1.ClusterService", "UndrainNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
+        /// for the new host (RenewCertificates). Admins only.
+        pub async fn move_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.ClusterService/MoveNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.ClusterService", "MoveNode"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Removes a node from the cluster for good. Admins only.
         pub async fn remove_node(
             &mut self,
@@ -11628,6 +11677,15 @@ pub mod cluster_service_server {
             request: tonic::Request<super::UndrainNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::UndrainNodeResponse>,
+            tonic::Status,
+        >;
+        /// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
+        /// for the new host (RenewCertificates). Admins only.
+        async fn move_node(
+            &self,
+            request: tonic::Request<super::MoveNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveNodeResponse>,
             tonic::Status,
         >;
         /// Removes a node from the cluster for good. Admins only.
@@ -12222,6 +12280,51 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UndrainNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.ClusterService/MoveNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct MoveNodeSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::MoveNodeRequest>
+                    for MoveNodeSvc<T> {
+                        type Response = super::MoveNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MoveNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::move_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MoveNodeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

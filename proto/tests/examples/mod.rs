@@ -194,6 +194,14 @@ pub fn commands() -> Vec<Command> {
             actor: "alice".into(),
             origin: String::new(),
         }),
+        Command::NodeMove(log::NodeMove {
+            request_id: id(2),
+            node_id: 3,
+            peer_address: "10.0.0.9:7401".into(),
+            client_address: "10.0.0.9:7400".into(),
+            actor: "alice".into(),
+            origin: String::new(),
+        }),
         Command::NodeRemove(log::NodeRemove {
             request_id: id(2),
             node_id: 3,

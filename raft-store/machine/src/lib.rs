@@ -80,7 +80,7 @@ pub use backlog::is_search;
 pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
-pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
+pub use meta::cluster::{FEATURE_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, NODE_MOVES_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
 pub use publish::{bad_size, sealed_with};

@@ -7,7 +7,7 @@
 //! second vote could undo acknowledged entries.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -352,6 +352,12 @@ impl<E: Env> Formation<E> {
     fn not_ours(&self, formed_by: NodeId) -> FormationError {
         FormationError::NotOurs { path: self.dir.clone(), node: self.identity.node, formed_by }
     }
+}
+
+/// Returns true if `plan` differs from the one with which the data directory `dir` was first used.
+pub(crate) async fn is_edited<E: Env>(env: &E, dir: &Path, plan: &Plan) -> bool {
+    // The node's start reports a promise that cannot be read.
+    Promise::load(env, dir).await.is_ok_and(|promise| promise.is_some_and(|it| it.plan_hash != plan.hash()))
 }
 
 /// Returns true if this node has applied the registration and knows the members from Raft.

@@ -63,6 +63,8 @@ struct Inner {
     cluster: ClusterId,
     node: NodeId,
     peers: RwLock<BTreeMap<NodeId, String>>,
+    /// Second addresses of peers, which are dialled if the first ones do not answer.
+    fallbacks: RwLock<BTreeMap<NodeId, String>>,
     slots: RwLock<BTreeMap<(NodeId, bool), Slot>>,
     accepted: Mutex<mpsc::Receiver<Accepted>>,
     handshakes: AtomicUsize,
@@ -87,6 +89,7 @@ impl QuicNet {
             cluster: settings.cluster,
             node: settings.node,
             peers: RwLock::new(settings.peers),
+            fallbacks: RwLock::default(),
             slots: RwLock::default(),
             accepted: Mutex::new(accepted),
             handshakes: AtomicUsize::new(0),
@@ -104,6 +107,12 @@ impl QuicNet {
         self.inner.endpoint.set_server_config(Some(server));
         *self.inner.client.write() = client;
         Ok(())
+    }
+
+    /// Keeps dialling the current addresses of the peers, as a second choice, after `set_peers` has replaced them. Nodes
+    /// that have moved together find each other this way, before they have the quorum to record their new addresses.
+    pub fn keep_peers_as_fallbacks(&self) {
+        *self.inner.fallbacks.write() = self.inner.peers.read().clone();
     }
 
     /// The address on which the peer port listens.
@@ -256,11 +265,22 @@ impl Inner {
         let address = self.peers.read().get(&peer).cloned();
         let address = address.ok_or_else(|| NetError::Unreachable(format!("node {peer} is not in the plan")))?;
         let unreachable = |why: String| NetError::Unreachable(format!("node {peer} at {address}: {why}"));
+        let fallback = self.fallbacks.read().get(&peer).filter(|fallback| **fallback != address).cloned();
+        let names: Vec<String> = std::iter::once(address.clone()).chain(fallback).collect();
         let dial = async {
-            let found =
-                tokio::net::lookup_host(&address).await.map_err(|error| unreachable(format!("look up: {error}")))?;
+            let mut found = Vec::new();
+            let mut failure = None;
+            for name in names {
+                match tokio::net::lookup_host(name).await {
+                    Ok(addresses) => found.extend(addresses),
+                    Err(error) => failure = failure.or(Some(error)),
+                }
+            }
+            if let Some(error) = failure.filter(|_| found.is_empty()) {
+                return Err(unreachable(format!("look up: {error}")));
+            }
             let speaks_ipv6 = self.endpoint.local_addr().is_ok_and(|own| own.is_ipv6());
-            let usable = found.filter(|address| speaks_ipv6 || address.is_ipv4()).collect();
+            let usable = found.into_iter().filter(|address| speaks_ipv6 || address.is_ipv4()).collect();
             self.dial_any(peer, usable).await.map_err(unreachable)
         };
         let round_trip = self.paths.stats(peer).unwrap_or_default().round_trip;

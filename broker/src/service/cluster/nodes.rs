@@ -4,11 +4,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use unibus_machine::NODE_MOVES_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::log::{NodeAdd, NodeDrain, NodeRemove, PlannedNode, proposal::Command};
+use unibus_proto::input::address;
+use unibus_proto::log::{NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};
 use unibus_proto::row::NodeRow;
-use unibus_proto::v1::{AddNodeRequest, ListNodesResponse, NodeInfo, NodeState, RemoveNodeRequest, ReplaceNodeRequest};
+use unibus_proto::v1::{
+    AddNodeRequest, ListNodesResponse, MoveNodeRequest, NodeInfo, NodeState, RemoveNodeRequest, ReplaceNodeRequest,
+};
 use unibus_raft_store::env::Env;
 
 use crate::cluster::members::decide::{has_live_majority, join};
@@ -61,6 +65,32 @@ impl<E: Env> Service<E> {
         let node_id = id_of(&row).0;
         let drain = NodeDrain { request_id, node_id, draining, actor: caller.actor(), origin: self.origin(caller) };
         self.record(Command::NodeDrain(drain), node_id).await
+    }
+
+    /// Changes the addresses of a node.
+    pub async fn move_node(&self, caller: &Caller, request: MoveNodeRequest) -> Outcome<NodeInfo> {
+        let what = "move node";
+        self.check_admin(caller, what).await?;
+        check::request_id(&request.request_id)?;
+        let checked = |field: &str, text: &str| {
+            address::host_port(text).map_err(|why| Failure::invalid(format!("{what}: {field}: {why}")))
+        };
+        let peer_address = checked("peer_address", &request.peer_address)?;
+        let client_address = checked("client_address", &request.client_address)?;
+        self.shards().barrier(GroupId::META).await?;
+        let node_id = id_of(&self.find(what, &request.node)?).0;
+
+        self.raise_level().await;
+        self.needs_level(what, NODE_MOVES_LEVEL).await?;
+        let moved = NodeMove {
+            request_id: request.request_id,
+            node_id,
+            peer_address,
+            client_address,
+            actor: caller.actor(),
+            origin: self.origin(caller),
+        };
+        self.record(Command::NodeMove(moved), node_id).await
     }
 
     /// Removes a node for good.

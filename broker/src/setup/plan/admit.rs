@@ -42,13 +42,15 @@ pub fn admit(
     Ok(NodeAdmission { node_id: id.0, name: host.name.clone(), files: files.map(file).collect(), ..Default::default() })
 }
 
-/// Certifies the current keys of the node named `name`, and tells the node which authorities to trust.
+/// Certifies the current keys of the node named `name`, and tells the node which authorities to trust. The
+/// certificate is for the host in the application, if it names one, and otherwise for the host in the plan.
 pub fn certify(application: &NodeApplication, name: &str, out: &Path) -> Result<NodeAdmission, PlanError> {
     let ledger = Ledger::load(out)?;
     let Some((_, id, host)) = ledger.hosts().find(|(known, ..)| *known == name) else {
         let names: Vec<&str> = ledger.hosts().map(|(name, ..)| name).collect();
         return invalid("the node", format!("{name:?}"), &format!("a node of the plan: {}", names.join(", ")));
     };
+    let host = if application.host.is_empty() { host } else { &application.host };
     let certificates = certified(application, &ledger, NodeId(id), host, out)?;
     let files = certificates.into_iter().map(file).collect();
     Ok(NodeAdmission { node_id: id, name: name.into(), files, ..Default::default() })

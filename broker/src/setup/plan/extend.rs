@@ -146,6 +146,19 @@ pub fn add_host(
     add(&staging, ledger, out, &[host], replaces, rng, tuning)
 }
 
+/// Records the new addresses (host:port) of the node named `name`, which later certificates and nodes then get.
+pub fn record_move(name: &str, peer: &str, client: &str, out: &Path) -> Result<(), PlanError> {
+    let _staging = Staging::within(out)?;
+    let mut ledger = Ledger::load(out)?;
+    let Some(node) = ledger.node.iter_mut().find(|known| !known.replaced && known.name == name) else {
+        return invalid("the node", format!("{name:?}"), "a node of the plan");
+    };
+    let checked = |text| address::host_port(text).map_err(|why| PlanError::Invalid { what: "the address".into(), why });
+    node.peer = checked(peer)?;
+    node.client = checked(client)?;
+    ledger.save(out)
+}
+
 fn add(
     staging: &Staging,
     mut ledger: Ledger,
@@ -287,8 +300,9 @@ impl Ledger {
                 Some(Some((found, minted))) => {
                     let why = format!(
                         "the list of hosts says `{found}`, but this node was created with `{minted}`, and an existing \
-                         node cannot be changed by editing the list. Restore the original value or, to replace the \
-                         node, run `unibus-node plan --add NAME --host HOST --replaces {name}`"
+                         node cannot be changed by editing the list. Restore the original value, or change the node's \
+                         address with `unibusctl node move {name} --host HOST`, or replace the node with `unibus-node \
+                         plan --add NAME --host HOST --replaces {name}`"
                     );
                     return Err(PlanError::Invalid { what: format!("[[node]] {name:?}"), why });
                 }

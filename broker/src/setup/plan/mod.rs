@@ -32,7 +32,7 @@ mod staging;
 
 pub use admit::{admit, certify};
 use extend::Ledger;
-pub use extend::{Folder, add_host, extend, folders, is_plan};
+pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
 use folder::{NewNode, Start};
 pub(crate) use folder::{RESTORED, STATE_ROOT, create_dir, encode_sign_key, replace_file};
 pub use renew::{Renewal, renew};

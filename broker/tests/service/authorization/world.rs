@@ -375,6 +375,10 @@ fn cluster_request(method: &str) -> Vec<u8> {
         "AddNode" => AddNodeRequest { request_id, node }.encode_to_vec(),
         "DrainNode" => DrainNodeRequest { request_id, node }.encode_to_vec(),
         "UndrainNode" => UndrainNodeRequest { request_id, node }.encode_to_vec(),
+        "MoveNode" => {
+            MoveNodeRequest { request_id, node, peer_address: "n9:7401".into(), client_address: "n9:7400".into() }
+                .encode_to_vec()
+        }
         "RemoveNode" => RemoveNodeRequest { request_id, node }.encode_to_vec(),
         "ReplaceNode" => ReplaceNodeRequest { request_id, node, with: "n10".into() }.encode_to_vec(),
         _ => panic!("{method}: no request is known for it"),

@@ -9,6 +9,7 @@ pub mod config;
 pub mod group;
 pub mod join_token;
 pub mod node;
+mod node_move;
 pub mod org;
 pub mod probe;
 pub mod restore_notice;

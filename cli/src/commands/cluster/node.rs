@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use unibus_client::Client;
 use unibus_proto::v1::{GetStatusResponse, ListNodesResponse, NodeInfo, NodeState, NodeStatus};
 
-use super::join_token;
 use super::status::is_ready;
+use super::{join_token, node_move};
 use crate::args::{Global, JoinTokenCommand, NodeArgs, NodeCommand};
 use crate::commands::rooms::room::hex;
 use crate::exit::{Failure, Result};
@@ -54,6 +54,10 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
         NodeCommand::Undrain(NodeArgs { which: node, no_wait }) => {
             let undrained = client.undrain_node(node).await.during(format!("undrain node {node}"))?;
             finish(&client, undrained, *no_wait, out).await
+        }
+        NodeCommand::Move(args) => {
+            let moved = node_move::run(args, credentials, global, out).await?;
+            show(&moved, "it is ready at its new addresses\nnext: unibusctl status", out)
         }
         NodeCommand::Remove(NodeArgs { which: node, no_wait }) => {
             confirm(global, out, &format!("node {node} will be permanently removed from the cluster"), node)?;

@@ -6,17 +6,21 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use prost::Message;
+use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use unibus_proto::input::text;
 use unibus_proto::v1::{NodeAdmission, NodeApplication};
 
 use crate::exit::{Failure, Result};
 
 const SIGNER: &str = "unibus-node";
+/// The list of nodes in a plan.
+const LEDGER: &str = "ca/nodes.toml";
 
 /// Refuses a folder without a plan before anything is requested from the cluster.
 pub fn check_plan(plan: &Path) -> Result<()> {
-    if plan.join("ca/nodes.toml").exists() {
+    if plan.join(LEDGER).exists() {
         return Ok(());
     }
     Err(Failure::local(format!(
@@ -28,11 +32,55 @@ pub fn check_plan(plan: &Path) -> Result<()> {
     ))
 }
 
+/// A node as the plan records it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Planned {
+    /// Its id.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// host:port for the other nodes.
+    pub peer: String,
+    /// host:port for clients.
+    pub client: String,
+    #[serde(default)]
+    replaced: bool,
+}
+
+/// The nodes of a plan that were not replaced.
+pub fn planned_nodes(plan: &Path) -> Result<Vec<Planned>> {
+    #[derive(Deserialize)]
+    struct Ledger {
+        node: Vec<Planned>,
+    }
+
+    check_plan(plan)?;
+    let path = plan.join(LEDGER);
+    let failed = |why: String| Failure::local(format!("read {}: {why}", path.display()));
+    let bytes = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
+    let written = text::decode(&bytes).map_err(|error| failed(error.to_string()))?;
+    let ledger: Ledger = toml::from_str(&written).map_err(|error| failed(error.to_string()))?;
+    Ok(ledger.node.into_iter().filter(|node| !node.replaced).collect())
+}
+
+/// Records the new addresses of a node in the plan.
+pub async fn record_move(plan: &Path, node: &Planned) -> Result<()> {
+    admit("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[]).await.map(drop)
+}
+
 /// Signs the host's keys with the plan's authorities.
 pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
+    let admission = admit("sign the keys", plan, options, &application.encode_to_vec()).await?;
+    NodeAdmission::decode(&*admission).map_err(|_| {
+        Failure::local(format!("{}: its version differs from the version of unibusctl", signer().display()))
+    })
+}
+
+/// Runs `unibus-node admit`, and returns its output.
+async fn admit(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
     let program = signer();
     let failed = |error: std::io::Error| {
-        let failure = Failure::local(format!("sign the keys: run {}: {error}", program.display()));
+        let failure = Failure::local(format!("{step}: run {}: {error}", program.display()));
         match error.kind() {
             ErrorKind::NotFound => failure.remedy("install unibus-node in the same directory as unibusctl"),
             _ => failure,
@@ -42,18 +90,16 @@ pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) 
     command.arg("admit").arg("--plan").arg(plan).args(options);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut signer = command.spawn().map_err(failed)?;
-    if let Some(mut input) = signer.stdin.take() {
-        input.write_all(&application.encode_to_vec()).await.map_err(failed)?;
+    if let Some(mut stdin) = signer.stdin.take() {
+        stdin.write_all(input).await.map_err(failed)?;
     }
     let output = signer.wait_with_output().await.map_err(failed)?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
         let why = why.trim().trim_start_matches(SIGNER).trim_start_matches(": ");
-        return Err(Failure::local(format!("sign the keys: {why}")));
+        return Err(Failure::local(format!("{step}: {why}")));
     }
-    NodeAdmission::decode(&*output.stdout).map_err(|_| {
-        Failure::local(format!("{}: its version differs from the version of unibusctl", program.display()))
-    })
+    Ok(output.stdout)
 }
 
 /// The program that is installed beside this one, or else the one on the path.

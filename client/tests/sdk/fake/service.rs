@@ -219,6 +219,10 @@ impl v1::cluster_service_server::ClusterService for Server {
         Err(Status::unimplemented(""))
     }
 
+    async fn move_node(&self, _: Request<v1::MoveNodeRequest>) -> Result<Response<v1::MoveNodeResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         Err(Status::unimplemented(""))
     }

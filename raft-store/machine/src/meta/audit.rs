@@ -4,7 +4,9 @@
 use prost::Message;
 use unibus_proto::audit::hash;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
-use unibus_proto::log::{GrantChange, NodeAdd, NodeDrain, NodeRemove, PlannedNode, UserAdd, UserChange, UserRekey};
+use unibus_proto::log::{
+    GrantChange, NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, UserAdd, UserChange, UserRekey,
+};
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AuditEntry, KeyChange, UserRole, UserStatus};
@@ -77,6 +79,7 @@ audited!(NodeAdd, |it| "node.add", {
     if it.replaces == 0 { name } else { format!("{name} for node {}", it.replaces) }
 });
 audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }, format!("node {}", it.node_id));
+audited!(NodeMove, |it| "node.move", format!("node {} to {} and {}", it.node_id, it.client_address, it.peer_address));
 audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
 
 /// The audit entry of a recovery, which is started on a node and not over the API.

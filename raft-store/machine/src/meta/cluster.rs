@@ -33,6 +33,8 @@ pub const IDS_LEVEL: u32 = 9;
 pub const WORK_QUEUES_LEVEL: u32 = 9;
 /// The level from which segments are rewritten, deleted bytes are wiped, and messages can be erased.
 pub const WIPES_LEVEL: u32 = 9;
+/// The feature level from which the addresses of a node can be changed.
+pub const NODE_MOVES_LEVEL: u32 = 9;
 /// The feature level from which on groups record their restores.
 pub(crate) const RESTORES_LEVEL: u32 = 9;
 /// The level of a new cluster, whatever version its nodes have.

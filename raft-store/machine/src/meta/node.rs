@@ -5,7 +5,7 @@
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 use unibus_proto::limits::NODES_MAX;
-use unibus_proto::log::{NodeAdd, NodeDrain, NodeGone, NodeRemove, PlannedNode};
+use unibus_proto::log::{NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRemove, PlannedNode};
 use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
@@ -87,6 +87,36 @@ pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result
         })?;
         if state(&row) != wanted {
             put(step, wanted, row);
+        }
+        Ok(done())
+    })
+}
+
+/// Changes the addresses of a node, unless another node has one of them.
+pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove) -> Result<CommandReply, Reject> {
+    once(step, &moved, |step| {
+        check_actor(step.rows, &moved.actor)?;
+        let row = known(step.rows, moved.node_id)?;
+        require(state(&row) != NodeState::Removed, || leaving(moved.node_id))?;
+        let node = PlannedNode {
+            peer_address: moved.peer_address.clone(),
+            client_address: moved.client_address.clone(),
+            ..row.node.clone().unwrap_or_default()
+        };
+        validate_node(&node)?;
+
+        let others = all(step.rows).into_iter().filter(|other| stays(other) && id_of(other) != moved.node_id);
+        for other in others.filter_map(|other| other.node) {
+            let pairs = [(&node.peer_address, &other.peer_address), (&node.client_address, &other.client_address)];
+            if let Some((taken, _)) = pairs.into_iter().find(|(wanted, used)| wanted == used) {
+                let why =
+                    format!("{} has the address {taken}; choose another one, or move that node first", other.name);
+                return Err(reject(ErrorCode::AlreadyExists, format!("move node {}: {why}", moved.node_id)));
+            }
+        }
+
+        if row.node.as_ref() != Some(&node) {
+            put(step, state(&row), NodeRow { node: Some(node), ..row });
         }
         Ok(done())
     })

@@ -9,7 +9,8 @@ use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
 use unibus_proto::log::{
-    GrantChange, NodeAdd, NodeDrain, NodeGone, NodeRemove, RoomActivate, RoomReserve, Tick, UserAdd, UserChange,
+    GrantChange, NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRemove, RoomActivate, RoomReserve, Tick, UserAdd,
+    UserChange,
 };
 use unibus_proto::v1::{Grant, NodeState, UserRole, UserStatus};
 
@@ -28,6 +29,7 @@ enum Op {
     Activate { room: usize },
     NodeAdd { request: u8, node: u64, replaces: u64, actor: usize },
     NodeDrain { request: u8, node: u64, draining: bool },
+    NodeMove { request: u8, node: u64, host: u8 },
     NodeRemove { request: u8, node: u64 },
     NodeGone { node: u64 },
     Tick { hours: u64 },
@@ -60,6 +62,7 @@ fn op() -> impl Strategy<Value = Op> {
             node,
             draining
         }),
+        (request.clone(), 0..9_u64, 0..3_u8).prop_map(|(request, node, host)| Op::NodeMove { request, node, host }),
         (request, 0..9_u64).prop_map(|(request, node)| Op::NodeRemove { request, node }),
         (0..9_u64).prop_map(|node| Op::NodeGone { node }),
         (0..30_u64).prop_map(|hours| Op::Tick { hours }),
@@ -117,6 +120,14 @@ fn command(op: &Op) -> Command {
             actor: "local".into(),
             origin: String::new(),
         }),
+        Op::NodeMove { request, node, host } => Command::NodeMove(NodeMove {
+            request_id: vec![request; 16].into(),
+            node_id: node,
+            peer_address: format!("host{host}:7401"),
+            client_address: format!("host{host}:7400"),
+            actor: "local".into(),
+            origin: String::new(),
+        }),
         Op::NodeRemove { request, node } => Command::NodeRemove(NodeRemove {
             request_id: vec![request; 16].into(),
             node_id: node,
@@ -135,6 +146,7 @@ fn request_of(op: &Op) -> Option<u8> {
         | Op::Grant { request, .. }
         | Op::NodeAdd { request, .. }
         | Op::NodeDrain { request, .. }
+        | Op::NodeMove { request, .. }
         | Op::NodeRemove { request, .. } => Some(request),
         _ => None,
     }

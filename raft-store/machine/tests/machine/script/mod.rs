@@ -10,7 +10,7 @@ use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{
     AccessChanged, AccessSettled, ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, DeviceListPut,
-    GrantChange, NodeAdd, NodeDrain, NodeGone, NodeRemove, PlannedNode, PublishGroup, Recovery, RoomActivate,
+    GrantChange, NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRemove, PlannedNode, PublishGroup, Recovery, RoomActivate,
     RoomForget, RoomPurge, RoomReserve, RosterAppend, SegmentSealed, Tick, UserAdd, UserAttach, UserChange,
 };
 use unibus_proto::row::{AnswerRun, AnswersRow, DirectoryRow, NodeRow, ProducerRow};
@@ -322,6 +322,14 @@ impl Story {
                 request_id,
                 node_id: words.at(0).parse().unwrap(),
                 draining: name == "node-drain",
+                actor: words.get("by").unwrap_or("local").into(),
+                origin: String::new(),
+            }),
+            "node-move" => Command::NodeMove(NodeMove {
+                request_id,
+                node_id: words.at(0).parse().unwrap(),
+                peer_address: words.get("peer").unwrap_or_default().into(),
+                client_address: words.get("client").unwrap_or_default().into(),
                 actor: words.get("by").unwrap_or("local").into(),
                 origin: String::new(),
             }),

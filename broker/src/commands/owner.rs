@@ -1,0 +1,104 @@
+//! The system user of a node. Commands that root starts continue as that user, because the node could not open files
+//! that they create as root.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::Access;
+use rustix::process::geteuid;
+use unibus_raft_store::identity::LOCK;
+
+use crate::setup::config::NodeFile;
+
+/// The folder that a file system keeps for root at its mount point.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// The user and group that own a node's keys.
+#[derive(Clone, Copy)]
+struct Owner {
+    user: u32,
+    group: u32,
+}
+
+impl Owner {
+    /// The owner of the keys, if that is an ordinary user and this process is root.
+    fn other_than_root(config: &Path, file: &NodeFile) -> Option<Self> {
+        let key = fs::metadata(beside(config, &file.tls.sign_key)).ok()?;
+        (geteuid().is_root() && key.uid() != 0).then(|| Self { user: key.uid(), group: key.gid() })
+    }
+
+    /// Starts this command again as the owner. Returns `Ok` if the owner may not execute the program's file; this
+    /// process has then become the owner itself. Must be called before any thread is started.
+    fn take_over(self) -> Result<(), String> {
+        let Self { user, group } = self;
+        eprintln!("unibus-node: continuing as user {user}, who owns the node's keys");
+        let error = match std::env::current_exe() {
+            Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).uid(user).gid(group).exec(),
+            Err(error) => error,
+        };
+        match geteuid().as_raw() == user {
+            true => Ok(()),
+            false => Err(format!("switch to user {user}: {error}; run the command as that user")),
+        }
+    }
+
+    fn create_data_dir(self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir.parent().unwrap_or(dir))?;
+        DirBuilder::new().mode(0o700).create(dir)?;
+        lchown(dir, Some(self.user), Some(self.group))
+    }
+}
+
+fn beside(config: &Path, name: &Path) -> PathBuf {
+    config.parent().unwrap_or(Path::new("")).join(name)
+}
+
+/// Continues as the owner of the node's keys, if this process is root. For commands that write nothing.
+pub(super) fn switch_to_check(config: &Path, file: &NodeFile) -> Result<(), String> {
+    Owner::other_than_root(config, file).map_or(Ok(()), Owner::take_over)
+}
+
+/// Continues as the owner of the node's keys, if this process is root, and creates a missing data directory for that
+/// user. A node whose data belongs to root keeps running as root.
+pub(super) fn switch_to_write(config: &Path, file: &NodeFile) -> Result<(), String> {
+    let Some(owner) = Owner::other_than_root(config, file) else { return Ok(()) };
+    let dir = beside(config, &file.data_dir);
+    match fs::metadata(dir.join(LOCK)).or_else(|_| fs::metadata(&dir)) {
+        Ok(data) if data.uid() == 0 => return Ok(()),
+        Ok(_) => {}
+        // Loading the configuration refuses such a path.
+        Err(_) if file.data_dir.starts_with("~") => {}
+        Err(_) => {
+            owner.create_data_dir(&dir).map_err(|error| format!("data_dir: create {}: {error}", dir.display()))?
+        }
+    }
+    owner.take_over()
+}
+
+/// Checks that a data directory holds no file of another user that this user cannot write.
+pub(super) fn check_files(data_dir: &Path) -> Result<(), String> {
+    let user = geteuid().as_raw();
+    let Some((path, owner)) = foreign_file(data_dir, user) else { return Ok(()) };
+    Err(format!(
+        "data_dir: {} belongs to user {owner}, but the node runs as user {user}; as root, run chown -R {user} {}",
+        path.display(),
+        data_dir.display()
+    ))
+}
+
+/// The first file below `dir` that `user` neither owns nor may write, with its owner.
+fn foreign_file(dir: &Path, user: u32) -> Option<(PathBuf, u32)> {
+    let entries = fs::read_dir(dir).ok()?.flatten();
+    entries.filter(|entry| entry.file_name() != LOST_AND_FOUND).find_map(|entry| {
+        let path = entry.path();
+        let found = entry.metadata().ok()?;
+        if found.uid() != user && rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK).is_err() {
+            return Some((path, found.uid()));
+        }
+        if found.is_dir() { foreign_file(&path, user) } else { None }
+    })
+}

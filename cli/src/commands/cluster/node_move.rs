@@ -1,0 +1,136 @@
+//! `node move`: gives a node new addresses in the cluster, in its certificate and in the plan.
+//!
+//! The plan is updated last. Until then it names the former host, for which the node's certificate is valid, so the
+//! command can be repeated after a failure at any step.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use unibus_client::{Client, ClientConfig, Credentials, TokioPlatform};
+use unibus_proto::input::address;
+use unibus_proto::v1::{NodeApplication, NodeInfo, RenewCertificatesResponse};
+
+use super::signer::{self, Planned};
+use super::status::is_ready;
+use crate::args::{Global, NodeMoveArgs};
+use crate::exit::{Failure, Result};
+use crate::output::Output;
+use crate::session::During;
+
+/// Longest wait for a node to use a new certificate, which it looks for every two seconds.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Moves a node, and waits until it is ready at its new addresses.
+pub async fn run(args: &NodeMoveArgs, credentials: &Credentials, global: &Global, out: Output) -> Result<NodeInfo> {
+    let former = find(&args.plan, &args.which)?;
+    let node = moved(&former, args);
+    let step = format!("move node {}", node.name);
+
+    // Nothing is changed unless the node answers at its new address.
+    let usual = TokioPlatform::new(credentials.ca());
+    let has_certificate = usual.handshake(&node.client).await.is_ok();
+    let platform = if has_certificate { usual.clone() } else { usual.clone().moved_from(host(&former), &node.client) };
+    platform.handshake(&node.client).await.during(&step).map_err(|failure| {
+        failure.remedy(format!(
+            "start {} at its new address, check [listen] in its node.toml and its firewall, and run this command again",
+            node.name
+        ))
+    })?;
+
+    let config = ClientConfig::new(credentials.nodes()).patience(global.timeout);
+    let client = Client::unconnected(platform, config, credentials.identity().clone());
+    if let Some(known) = credentials.profile_nodes() {
+        known.complete(&client);
+    }
+    client.add_nodes(std::slice::from_ref(&node.client));
+    let recorded = client.move_node(&node.name, &node.peer, &node.client).await.during(&step)?;
+    out.hint(format!("the cluster now has {} at {} for clients and {} for nodes", node.name, node.client, node.peer));
+
+    let rest = async {
+        if !has_certificate {
+            certify(&node, &args.plan, &client).await?;
+            wait_for_certificate(&node, &usual).await?;
+        }
+        signer::record_move(&args.plan, &node).await?;
+        wait_until_ready(&node, &credentials.client(|config| config.patience(global.timeout)), global.timeout).await
+    };
+    rest.await.map_err(Failure::partly)?;
+    Ok(recorded)
+}
+
+fn find(plan: &Path, which: &str) -> Result<Planned> {
+    let nodes = signer::planned_nodes(plan)?;
+    let names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    let found = nodes.into_iter().find(|node| node.name == which || which.parse() == Ok(node.id));
+    found.ok_or_else(|| Failure::usage(format!("move node: there is no node {which:?}; the plan has {names}")))
+}
+
+fn split(address: &str) -> (&str, u16) {
+    address::split(address).unwrap_or((address, 0))
+}
+
+/// The host at which clients reach a node.
+fn host(node: &Planned) -> &str {
+    split(&node.client).0
+}
+
+/// The node with its new addresses. The other nodes follow it to a new host, unless it has a separate host for them.
+fn moved(former: &Planned, args: &NodeMoveArgs) -> Planned {
+    let (former_host, client_port) = split(&former.client);
+    let (former_peer_host, peer_port) = split(&former.peer);
+    let host = args.host.as_deref().unwrap_or(former_host);
+    let usual_peer_host = if former_peer_host == former_host { host } else { former_peer_host };
+    let peer_host = args.peer_host.as_deref().unwrap_or(usual_peer_host);
+
+    let mut node = former.clone();
+    node.client = address::join(host, args.client_port.unwrap_or(client_port));
+    node.peer = address::join(peer_host, args.peer_port.unwrap_or(peer_port));
+    node
+}
+
+/// Certifies the node's keys for its new host, and sends the certificates to the node.
+async fn certify(node: &Planned, plan: &Path, client: &Client) -> Result<()> {
+    let step = format!("renew the certificates of {}", node.name);
+    let RenewCertificatesResponse { node_id, peer_request, client_request } =
+        client.renew_certificates(&node.client, Vec::new()).await.during(&step)?;
+    if node_id != node.id {
+        let message = format!("{step}: found node {node_id} at {}, expected node {}", node.client, node.id);
+        return Err(Failure::local(message).remedy(format!("run this command again with the address of {}", node.name)));
+    }
+    let keys = NodeApplication { host: host(node).into(), peer_request, client_request, ..NodeApplication::default() };
+    let signed = signer::sign(plan, &["--renew", &node.name], &keys).await?;
+    client.renew_certificates(&node.client, signed.files).await.during(&step).map(drop)
+}
+
+async fn wait_for_certificate(node: &Planned, platform: &TokioPlatform) -> Result<()> {
+    let begun = Instant::now();
+    while let Err(error) = platform.handshake(&node.client).await {
+        if begun.elapsed() > CERTIFICATE_TIMEOUT {
+            let message = format!("{} has received its new certificate, but: {}", node.name, error.message);
+            return Err(Failure::local(message).remedy("see the node's log for the reason"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn wait_until_ready(node: &Planned, client: &Client, timeout: Duration) -> Result<()> {
+    let step = format!("wait for node {}", node.name);
+    let begun = Instant::now();
+    client.add_nodes(std::slice::from_ref(&node.client));
+    loop {
+        let status = client.status(None).await.during(&step)?;
+        let own = status.nodes.into_iter().find(|other| other.node_id == node.id).unwrap_or_default();
+        if is_ready(&own) {
+            return Ok(());
+        }
+        if begun.elapsed() > timeout {
+            let why = if own.reachable { own.not_ready.join("; ") } else { "the other nodes do not reach it".into() };
+            return Err(Failure::local(format!("{step}: it has its new addresses, but is not ready: {why}")).remedy(
+                format!("let the nodes' firewalls pass UDP to and from {}, then check: unibusctl status", node.peer),
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,189 @@
+//! Real nodes whose hosts change: new addresses, commands under sudo, and the keys of unibus 0.9.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::process::{Child, Command, Output, Stdio};
+
+use tempfile::TempDir;
+use unibus_broker::commands::dev::loopback::Ports;
+
+use crate::dev::{self, environment, until};
+use crate::node::Node;
+
+/// The user and group id of `nobody`.
+const SERVICE: u32 = 65_534;
+
+/// Nodes that are started one by one from the folders of a plan.
+struct Hosts {
+    home: TempDir,
+    running: BTreeMap<usize, Child>,
+}
+
+impl Hosts {
+    fn plan(count: u64) -> Self {
+        let hosts = Self { home: tempfile::tempdir().unwrap(), running: BTreeMap::new() };
+        let entry = |(number, ports): (usize, Ports)| {
+            format!(
+                "[[node]]\nname = 'n{number}'\nhost = '127.0.0.1'\npeer_port = {}\nclient_port = {}\nadmin_port = {}\n\
+                 data_dir = 'data'\n",
+                ports.peer, ports.client, ports.admin
+            )
+        };
+        let entries: Vec<String> = (1..).zip(Ports::free(count).unwrap()).map(entry).collect();
+        fs::write(hosts.home.path().join("cluster.toml"), format!("shards = 1\n{}", entries.concat())).unwrap();
+        dev::node();
+        hosts.ok("unibus-node plan cluster.toml");
+        hosts
+    }
+
+    fn start(&mut self, numbers: &[usize]) {
+        for number in numbers {
+            let log = File::create(self.home.path().join(format!("n{number}.log"))).unwrap();
+            let mut node = Command::new(dev::node());
+            environment(&mut node, self.home.path()).args(["run", "--config", &format!("plan/n{number}/node.toml")]);
+            self.running.insert(*number, node.stdin(Stdio::null()).stderr(log).spawn().unwrap());
+        }
+    }
+
+    fn stop(&mut self, numbers: &[usize]) {
+        for mut node in numbers.iter().filter_map(|number| self.running.remove(number)) {
+            node.kill().ok();
+            node.wait().ok();
+        }
+    }
+
+    fn wait_for(&self, page: &str, numbers: &[usize]) {
+        for number in numbers {
+            let probe = format!("unibus-node probe {page} --config plan/n{number}/node.toml");
+            until(&probe, || self.sh(&probe).status.success());
+        }
+    }
+
+    fn add_admin(&self) {
+        self.ok("unibusctl identity new ann && unibus-node admin add --config plan/n1/node.toml --key ann.pub");
+        self.add_profile();
+    }
+
+    /// Writes a profile with the client addresses in the plan.
+    fn add_profile(&self) {
+        self.ok(r#"unibusctl profile add it --identity ann.identity --ca plan/n1/client-ca.crt \
+            $(sed -n 's/^client = "\(.*\)"/--node \1/p' plan/ca/nodes.toml)"#);
+    }
+
+    fn sh(&self, script: &str) -> Output {
+        let mut shell = Command::new("bash");
+        environment(&mut shell, self.home.path()).args(["-ec", script]).stdin(Stdio::null()).output().unwrap()
+    }
+
+    fn ok(&self, script: &str) -> String {
+        let output = self.sh(script);
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn fails(&self, script: &str) -> String {
+        let output = self.sh(script);
+        assert!(!output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        self.stop(&[1, 2, 3]);
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "other systems have only one loopback address")]
+fn nodes_move_to_new_addresses_alone_and_all_at_once() {
+    let mut hosts = Hosts::plan(3);
+    hosts.start(&[1, 2, 3]);
+    hosts.wait_for("readyz", &[1, 2, 3]);
+    hosts.add_admin();
+    hosts.ok("unibusctl room create a.b && unibusctl pub a.b one");
+
+    let nobody_there = hosts.fails("unibusctl node move n3 --host 127.0.0.23");
+    assert!(nobody_there.contains("start n3 at its new address"), "{nobody_there}");
+    assert!(!hosts.ok("unibusctl node list --json; cat plan/ca/nodes.toml").contains("127.0.0.23"));
+
+    // One host gets another address.
+    hosts.stop(&[3]);
+    hosts.ok(r"sed -i -E '/^\[listen\]/,/^$/ s/^(peer|client) = .127.0.0.1/\1 = \x22127.0.0.23/' plan/n3/node.toml");
+    hosts.start(&[3]);
+    hosts.wait_for("livez", &[3]);
+    hosts.ok("unibusctl node move n3 --host 127.0.0.23 && unibusctl --node n3 pub a.b two");
+    hosts.ok("unibusctl node move n3 --host 127.0.0.23 && unibusctl cert rotate n3");
+    hosts.stop(&[1, 2, 3]);
+    hosts.ok("unibus-node check-config plan/n3/node.toml");
+    hosts.start(&[1, 2, 3]);
+    hosts.wait_for("readyz", &[1, 2, 3]);
+    hosts.ok("unibusctl --node n3 pub a.b three");
+
+    // All hosts do, so no majority is left at the recorded addresses.
+    hosts.stop(&[1, 2, 3]);
+    hosts.ok(r"sed -i -E '/^(peer|client) =/ s/127.0.0.[0-9]+/127.0.0.44/' plan/n?/node.toml");
+    let edited = hosts.fails("unibus-node check-config plan/n1/node.toml");
+    assert!(edited.contains("unibusctl node move n1 --host 127.0.0.44"), "{edited}");
+    hosts.start(&[1, 2, 3]);
+    hosts.wait_for("readyz", &[1, 2, 3]);
+    hosts.ok("for node in n1 n2 n3; do unibusctl node move $node --host 127.0.0.44; done");
+    hosts.add_profile();
+    hosts.ok("unibus-node check-config plan/n1/node.toml");
+
+    assert_eq!(hosts.ok("unibusctl --node n2 sub a.b --from earliest --until-end --raw"), "onetwothree");
+}
+
+#[test]
+fn commands_of_root_leave_the_files_of_a_service_to_its_user() {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("SKIPPED: commands under sudo (the test does not run as root)");
+        return;
+    }
+    let mut hosts = Hosts::plan(1);
+    hosts.ok(&format!("chmod 755 . && chown -R {SERVICE}:{SERVICE} plan && chmod 640 plan/n1/client.crt"));
+
+    hosts.start(&[1]);
+    hosts.wait_for("readyz", &[1]);
+    hosts.add_admin();
+    hosts.ok("unibusctl room create a.b && unibusctl pub a.b one && unibusctl cert rotate");
+    hosts.stop(&[1]);
+    let alone = hosts.fails("unibus-node recover --config plan/n1/node.toml");
+    assert!(alone.contains("knows of no other nodes"), "{alone}");
+    hosts.ok("unibus-node plan --renew authorities && unibus-node plan --add n2 --host 127.0.0.2");
+    hosts.ok(&format!(
+        "unibusctl gate token one --publish a.b && chown {SERVICE}:{SERVICE} gate.toml && chmod 640 gate.toml
+         unibusctl gate token two --publish a.b"
+    ));
+
+    assert_eq!(hosts.ok("find plan gate.toml -user 0 -o -group 0"), "");
+    assert_eq!(hosts.ok("stat -c %a plan/n1/client.crt gate.toml"), "640\n640\n");
+
+    hosts.ok("chown 0 plan/n1/data/wal/*");
+    for command in ["check-config", "run --config"] {
+        let foreign = hosts.fails(&format!("timeout 60 unibus-node {command} plan/n1/node.toml"));
+        assert!(foreign.contains(&format!("chown -R {SERVICE} plan/n1/data")), "{foreign}");
+    }
+}
+
+#[test]
+fn a_user_of_unibus_0_9_is_added_by_key_and_signs_in_with_the_old_file() {
+    // The first test vector of RFC 8032.
+    const PUBLIC: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
+    const OLD_FILE: &str = r#"{"sign_priv":"nWGxne/9WmC6hEr0kuwsxERJxWl7MmkZcDusAxyuf2A="}"#;
+    let node = Node::start();
+
+    let secret = node.shell(&format!("u user add bob --sign-pub {PUBLIC}{PUBLIC}"));
+    assert!(secret.code == Some(2) && !secret.err.contains(PUBLIC), "{secret:?}");
+    node.ok(&format!("user add bob --sign-pub {PUBLIC} --role admin"));
+    node.ok(&format!("user add bob --sign-pub {PUBLIC}"));
+    let demoted = node.shell(&format!("u user add bob --sign-pub {PUBLIC} --role member"));
+    assert!(demoted.code == Some(1) && demoted.err.contains("unibusctl user role bob member"), "{demoted:?}");
+    let signed_in = node.shell(&format!(
+        r#"umask 077 && echo '{OLD_FILE}' >old.json && u identity new bob --from old.json &&
+        u profile add bob --identity bob.identity --ca plan/n1/client-ca.crt \
+            $(sed -n 's/^client = "\(.*\)"/--node \1/p' plan/ca/nodes.toml) && u --profile bob room create room.bob"#
+    ));
+
+    assert_eq!(signed_in.code, Some(0), "{signed_in:?}");
+}
