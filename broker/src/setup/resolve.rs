@@ -233,7 +233,7 @@ fn check_sign_key(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String
 /// The problems of a configuration as a list, below the name of the file.
 pub fn listed(path: &Path, problems: &[String]) -> String {
     let all: Vec<String> = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
-    format!("{} would keep the node from starting:{}", path.display(), all.concat())
+    format!("{} would keep the node from working:{}", path.display(), all.concat())
 }
 
 #[derive(Default)]

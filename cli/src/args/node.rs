@@ -131,18 +131,14 @@ pub struct JoinTokenArgs {
     before_help = "Examples:
   unibusctl node move n3 --host 10.0.0.9
   unibusctl node move n3 --peer-host 192.168.0.9",
-    after_help = "Next: unibusctl status",
-    group = clap::ArgGroup::new("address")
-        .required(true)
-        .multiple(true)
-        .args(["host", "peer_host", "client_port", "peer_port"])
+    after_help = "Next: unibusctl status"
 )]
 pub struct NodeMoveArgs {
     /// Name or id of the node
     #[arg(value_name = "NODE")]
     pub which: String,
     /// New DNS name or IP address of the node. The other nodes use it too, unless the node has a separate peer host
-    #[arg(long, value_parser = address::host)]
+    #[arg(long, value_parser = address::host, required_unless_present_any = ["peer_host", "client_port", "peer_port"])]
     pub host: Option<String>,
     /// New DNS name or IP address at which the other nodes reach the node, if it differs from --host
     #[arg(long, value_name = "HOST", value_parser = address::host)]

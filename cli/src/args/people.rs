@@ -94,10 +94,12 @@ pub enum UserCommand {
 pub struct UserAddArgs {
     /// The user's name in this cluster
     pub handle: Handle,
-    /// The user's public key file: HANDLE.pub, written by `identity new`. You can also give the Ed25519 public key
-    /// itself, as 64 hexadecimal digits
-    #[arg(long, visible_alias = "sign-pub", value_name = "FILE|HEX")]
-    pub key: PathBuf,
+    /// The user's public key file: HANDLE.pub, written by `identity new`
+    #[arg(long, value_name = "FILE", required_unless_present = "sign_pub")]
+    pub key: Option<PathBuf>,
+    /// The user's public Ed25519 key as 64 hexadecimal digits, as unibus 0.9 shows it; instead of --key
+    #[arg(long, value_name = "HEX", conflicts_with = "key")]
+    pub sign_pub: Option<String>,
     /// The user's cluster-wide role. No role, not even `admin`, by itself allows the user to read a room [default:
     /// member]
     #[arg(long, value_enum)]

@@ -82,21 +82,22 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
     }
 }
 
-/// Reads the public card of a user for `user VERB`. `key` is a file, or else the public key in hexadecimal.
+/// The public card of a user whose key is given in hexadecimal.
+fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
+    let mut user_key = [0; 32];
+    // The value is not repeated, as it may be a secret key that was given by mistake.
+    ::hex::decode_to_slice(digits.trim(), &mut user_key).map_err(|_| {
+        Failure::usage(format!(
+            "add user {handle}: --sign-pub: found {} characters that are not a public key, expected 64 hexadecimal \
+             digits",
+            digits.trim().chars().count()
+        ))
+    })?;
+    Ok(PublicCard { handle: handle.clone(), user_key })
+}
+
+/// Reads the public card of a user for `user VERB`.
 fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
-    // Fewer digits may well be the name of a missing file.
-    let is_key = |text: &&str| text.len() >= 32 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    if let Some(digits) = key.to_str().map(str::trim).filter(is_key).filter(|_| !key.exists()) {
-        let mut user_key = [0; 32];
-        // The digits are not repeated, as 128 of them are a secret key.
-        ::hex::decode_to_slice(digits, &mut user_key).map_err(|_| {
-            Failure::usage(format!(
-                "{verb} user {handle}: --key: found {} hexadecimal digits, expected the 64 of a public signing key",
-                digits.len()
-            ))
-        })?;
-        return Ok(PublicCard { handle: handle.clone(), user_key });
-    }
     let card = PublicCard::load(key).map_err(|error| {
         Failure::local(format!("{verb} user {handle}: --key {error}"))
             .remedy(format!("ask the user to run `unibusctl identity new {handle}` and send you {handle}.pub"))
@@ -134,7 +135,11 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
 }
 
 async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
-    let card = load_card("add", &args.handle, &args.key)?;
+    let key = args.key.as_deref().unwrap_or(Path::new("FILE"));
+    let card = match &args.sign_pub {
+        Some(digits) => parse_card(&args.handle, digits)?,
+        None => load_card("add", &args.handle, key)?,
+    };
     let client = Session::open(global, out)?.client;
     let role = args.role.map_or(UserRole::Member, UserRole::from);
     let answer =
@@ -144,7 +149,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
                     "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
                  replace it with: unibusctl user rekey {0} --key {1}",
                     args.handle,
-                    args.key.display()
+                    key.display()
                 )),
                 false => failure,
             },
