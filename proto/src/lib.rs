@@ -28,7 +28,7 @@ pub mod id;
 pub mod input;
 pub mod limits;
 pub mod message_signature;
-#[cfg(feature = "backup")]
+#[cfg(feature = "files")]
 mod os;
 mod policy;
 pub mod position;

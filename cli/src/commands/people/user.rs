@@ -84,6 +84,20 @@ async fn change(command: &UserCommand, global: &Global, out: Output) -> Result<u
     }
 }
 
+/// The public card of a user whose key is given in hexadecimal.
+fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
+    let mut user_key = [0; 32];
+    // The value is not repeated, as it may be a secret key that was given by mistake.
+    ::hex::decode_to_slice(digits.trim(), &mut user_key).map_err(|_| {
+        Failure::usage(format!(
+            "add user {handle}: --sign-pub: found {} characters that are not a public key, expected 64 hexadecimal \
+             digits",
+            digits.trim().chars().count()
+        ))
+    })?;
+    Ok(PublicCard { handle: handle.clone(), user_key })
+}
+
 /// Reads the public card of a user for `user VERB`.
 fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
     let card = PublicCard::load(key).map_err(|error| {
@@ -123,20 +137,32 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
 }
 
 async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
-    let card = load_card("add", &args.handle, &args.key)?;
+    let key = args.key.as_deref().unwrap_or(Path::new("FILE"));
+    let card = match &args.sign_pub {
+        Some(digits) => parse_card(&args.handle, digits)?,
+        None => load_card("add", &args.handle, key)?,
+    };
     let client = Session::open(global, out)?.client;
-    let answer = client.add_user(&card, args.role.into()).await.during(format!("add user {}", args.handle)).map_err(
-        |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
-            true => failure.remedy(format!(
-                "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
+    let role = args.role.map_or(UserRole::Member, UserRole::from);
+    let answer =
+        client.add_user(&card, role).await.during(format!("add user {}", args.handle)).map_err(
+            |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
+                true => failure.remedy(format!(
+                    "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
                  replace it with: unibusctl user rekey {0} --key {1}",
-                args.handle,
-                args.key.display()
-            )),
-            false => failure,
-        },
-    )?;
+                    args.handle,
+                    key.display()
+                )),
+                false => failure,
+            },
+        )?;
     let user = answer.user.unwrap_or_default();
+    if args.role.is_some() && user.role() != role {
+        let [found, wanted] = [user.role(), role].map(role_name);
+        let message =
+            format!("add user {}: the user exists as {found}, expected {wanted}; nothing was changed", args.handle);
+        return Err(Failure::local(message).remedy(format!("unibusctl user role {} {wanted}", args.handle)));
+    }
     out.either(
         "user_add",
         || {

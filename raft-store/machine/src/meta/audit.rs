@@ -5,8 +5,8 @@ use prost::Message;
 use unibus_proto::audit::hash;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 use unibus_proto::log::{
-    GrantChange, InvitationPut, InvitationWithdraw, NodeAdd, NodeDrain, NodeRemove, PlannedNode, PolicySet, UserAdd,
-    UserChange, UserRekey,
+    GrantChange, InvitationPut, InvitationWithdraw, NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, PolicySet,
+    UserAdd, UserChange, UserRekey,
 };
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
@@ -79,6 +79,7 @@ audited!(NodeAdd, |it| "node.add", {
     if it.replaces == 0 { name } else { format!("{name} for node {}", it.replaces) }
 });
 audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }, format!("node {}", it.node_id));
+audited!(NodeMove, |it| "node.move", format!("node {} to {} and {}", it.node_id, it.client_address, it.peer_address));
 audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
 audited!(PolicySet, |it| "policy.plaintext", {
     let policy = it.policy.clone().unwrap_or_default();

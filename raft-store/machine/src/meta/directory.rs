@@ -67,7 +67,12 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     })?;
     creation.device.check_live(step.now())?;
     let standing = Standing::of(step.rows, true, creator.as_str());
-    let target = AccessTarget { subject: creation.subject.clone(), encrypted: creation.policy.encrypt, signed: creation.policy.sign, member: None };
+    let target = AccessTarget {
+        subject: creation.subject.clone(),
+        encrypted: creation.policy.encrypt,
+        signed: creation.policy.sign,
+        member: None,
+    };
     require(decide(Right::Create, &target, &standing).allows(), || {
         let message =
             format!("{creator} may not create {}; an admin can grant it: `unibusctl grant add`", target.subject);
