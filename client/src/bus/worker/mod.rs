@@ -3,12 +3,13 @@
 //!
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
 //! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` keeps and settles
-//! them. `dead.rs` reads dead letters.
+//! them. `order.rs` decides when a job has its turn, and `dead.rs` reads dead letters.
 
 mod dead;
 mod job;
 mod jobs;
 mod lease;
+mod order;
 mod run;
 mod source;
 
@@ -78,6 +79,7 @@ impl Unibus {
             job_timeout: JOB_TIMEOUT,
             parallel: 1,
             prefetch: 0,
+            in_order: false,
             count: u64::MAX,
             until_empty: false,
             waits_out_outages: true,
@@ -103,6 +105,7 @@ pub struct Worker {
     job_timeout: Duration,
     parallel: usize,
     prefetch: usize,
+    in_order: bool,
     count: u64,
     until_empty: bool,
     waits_out_outages: bool,
@@ -132,6 +135,21 @@ impl Worker {
     /// ```
     pub fn prefetch(self, jobs: usize) -> Self {
         Self { prefetch: jobs, ..self }
+    }
+
+    /// Has [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when no other
+    /// worker holds an earlier one, so after a crash the next worker waits for the consumer's ack wait.
+    ///
+    /// Later jobs pass one that waits for a retry or for its key. A handler that must not be passed retries by itself,
+    /// or returns [`JobError::shutdown`].
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.alerts", "pager").in_order().prefetch(32);
+    /// # }
+    /// ```
+    pub fn in_order(self) -> Self {
+        Self { in_order: true, ..self }
     }
 
     /// Sets the time after which a job's lease is no longer extended. A handler that still runs then is cancelled,

@@ -13,9 +13,11 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::task::unconstrained;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
+use unibus_proto::v1::Consumer;
 
 use super::job::Action;
 use super::lease::{self, Lease};
+use super::order::{Order, Turn};
 use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
 use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
 use crate::bus::catch_panics;
@@ -28,6 +30,8 @@ const ACK_DELAY: Duration = Duration::from_millis(50);
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A worker that finishes a batch within this time prefetches twice as many jobs, and otherwise half as many.
 const FAST_BATCH: Duration = Duration::from_millis(200);
+/// Pause of an ordered worker while another one holds earlier jobs. Each new attempt costs two log entries.
+const TURN_PAUSE: Duration = Duration::from_millis(500);
 
 /// The end of something that the loop has begun.
 enum Step {
@@ -37,6 +41,10 @@ enum Step {
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
     Recovered,
+    /// The consumers of the room of the first queued job.
+    Checked(Result<Vec<Consumer>, Error>),
+    /// The pause of an ordered worker is over.
+    Paused,
 }
 
 struct Run {
@@ -46,6 +54,9 @@ struct Run {
     fetch: Option<BoxFuture<'static, Result<Sealed, Error>>>,
     steps: FuturesUnordered<BoxFuture<'static, Step>>,
     is_opening: bool,
+    order: Order,
+    /// An ordered worker asks the consumer whether a job has its turn, or pauses because it has not.
+    awaits_turn: bool,
     /// Deliveries that wait for a free handler, and the time at which their jobs are released.
     queue: VecDeque<Delivery>,
     release_at: Option<Duration>,
@@ -87,6 +98,7 @@ where
             run.start(catch_panics(|| handler(job)), lease);
         }
         run.acknowledge_if_due();
+        run.check_turn_if_needed();
         run.fetch_if_free();
         if run.fetch.is_none() && run.steps.is_empty() {
             return run.end();
@@ -96,7 +108,10 @@ where
 }
 
 impl Run {
-    fn new(settings: Worker) -> Result<Self, Error> {
+    fn new(mut settings: Worker) -> Result<Self, Error> {
+        if settings.in_order {
+            settings.parallel = 1;
+        }
         let source = Source::new(&settings)?;
         source.wait_out_outages(settings.waits_out_outages);
         Ok(Self {
@@ -104,6 +119,8 @@ impl Run {
             fetch: None,
             steps: FuturesUnordered::new(),
             is_opening: false,
+            order: Order::default(),
+            awaits_turn: false,
             queue: VecDeque::new(),
             release_at: None,
             running: 0,
@@ -154,6 +171,8 @@ impl Run {
                 Step::Handled(lease, result) => self.on_handled(lease, result),
                 Step::Settled(count, events) => self.on_settled(count, events),
                 Step::Recovered => {}
+                Step::Checked(consumers) => self.on_checked(consumers),
+                Step::Paused => self.awaits_turn = false,
             },
             () = &mut self.settings.shutdown, if !self.is_draining => self.drain(),
             Some(()) = OptionFuture::from(timer) => {}
@@ -179,7 +198,7 @@ impl Run {
         let free = self.settings.parallel.saturating_sub(self.unsettled);
         let is_busy = free == 0 || self.fetch.is_some() || self.is_opening || !self.queue.is_empty();
         let is_over = self.is_draining || self.remaining == 0 || self.is_empty();
-        if is_busy || is_over || (self.found_nothing && self.unsettled > 0) {
+        if is_busy || is_over || self.awaits_turn || (self.found_nothing && self.unsettled > 0) {
             return;
         }
 
@@ -231,6 +250,16 @@ impl Run {
     /// the program sees all deliveries in order.
     fn next_job(&mut self) -> Option<(Job, Lease)> {
         while self.running < self.settings.parallel {
+            let has_turn = match self.queue.front()? {
+                Delivery::Job(job, _) => !self.settings.in_order || self.order.take_turn(&job.message),
+                Delivery::Deferred(message, _) => {
+                    self.order.take_turn(message);
+                    true
+                }
+            };
+            if !has_turn {
+                return None;
+            }
             let delivery = self.queue.pop_front()?;
             if self.queue.is_empty() {
                 self.release_at = None;
@@ -243,6 +272,50 @@ impl Run {
             }
         }
         None
+    }
+
+    fn queued_jobs(&self) -> usize {
+        self.queue.iter().filter(|delivery| matches!(delivery, Delivery::Job(..))).count()
+    }
+
+    /// Asks for the state of the consumer if the first queued job has not begun, although all before it are settled.
+    fn check_turn_if_needed(&mut self) {
+        let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
+        if !self.settings.in_order || self.awaits_turn || self.unsettled > self.queued_jobs() {
+            return;
+        }
+        let room = lease.room_id();
+        let source = self.source.clone();
+        self.awaits_turn = true;
+        self.steps.push(Box::pin(async move {
+            let consumers = source.retrying(|| source.client.consumers(room)).await;
+            Step::Checked(consumers)
+        }));
+    }
+
+    fn on_checked(&mut self, consumers: Result<Vec<Consumer>, Error>) {
+        self.awaits_turn = false;
+        let consumers = match consumers {
+            Ok(consumers) => consumers,
+            Err(error) if self.source.outlives(&error) => Vec::new(),
+            Err(error) => return self.fail(error),
+        };
+        let held = self.queued_jobs();
+        let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
+        let turn = match consumers.iter().find(|consumer| consumer.name == self.source.name.as_str()) {
+            Some(consumer) => self.order.judge(lease.room_id(), lease.sequence, held, consumer),
+            // The release reports that the consumer is gone.
+            None => Turn::AfterFetch,
+        };
+
+        if turn != Turn::Now {
+            let leases = self.take_queued_jobs();
+            self.release(leases);
+        }
+        if turn == Turn::AfterOthers {
+            self.awaits_turn = true;
+            self.steps.push(self.source.platform().sleep(TURN_PAUSE).map(|()| Step::Paused).boxed());
+        }
     }
 
     fn start(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease) {

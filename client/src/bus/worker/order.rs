@@ -1,0 +1,90 @@
+//! The turn of jobs in a worker that keeps a room's order.
+//!
+//! A consumer hands out later messages while earlier ones are with another worker, or with one that has died. Its
+//! `acked_to` names the first unfinished message, so a job may begin once `acked_to` has reached it. A job that directly
+//! follows one that has had its turn needs no such question.
+
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::Consumer;
+
+use crate::Received;
+
+/// The knowledge of one worker about whose turn it is.
+#[derive(Default)]
+pub(super) struct Order {
+    /// The message that may begin without asking the consumer.
+    next: Option<(RoomId, Sequence)>,
+    /// The message that the last check found behind messages that nobody held, and the first of those.
+    behind_waiting: Option<(RoomId, Sequence, u64)>,
+}
+
+/// The treatment of the first queued job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// The job begins.
+    Now,
+    /// Earlier messages may be ready, so the worker releases its jobs and fetches again.
+    AfterFetch,
+    /// Another worker may hold earlier messages, so the worker releases its jobs and pauses.
+    AfterOthers,
+}
+
+impl Order {
+    /// Returns whether `message` is known to be next. If so, the turn passes to its successor.
+    pub(super) fn take_turn(&mut self, message: &Received) -> bool {
+        let is_next = self.next == Some((message.room_id, message.sequence));
+        if is_next {
+            self.next = Some((message.room_id, Sequence(message.sequence.0 + 1)));
+        }
+        is_next
+    }
+
+    /// Decides about the first of the `held` jobs of this worker, from the state of the consumer.
+    pub(super) fn judge(&mut self, room: RoomId, first: Sequence, held: usize, consumer: &Consumer) -> Turn {
+        let last_check = self.behind_waiting.take();
+        if consumer.acked_to < first.0 {
+            if consumer.unacked.saturating_sub(consumer.waiting) as usize != held {
+                return Turn::AfterOthers;
+            }
+            // A fetch after a release begins with the earliest message that is ready. If it brings the same job again,
+            // the earlier messages wait for a key or a retry, which may never come.
+            let this_check = Some((room, first, consumer.acked_to));
+            if last_check != this_check {
+                self.behind_waiting = this_check;
+                return Turn::AfterFetch;
+            }
+        }
+        self.next = Some((room, first));
+        Turn::Now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOM: RoomId = RoomId([7; 16]);
+
+    fn consumer(acked_to: u64, unacked: u32, waiting: u32) -> Consumer {
+        Consumer { acked_to, unacked, waiting, ..Consumer::default() }
+    }
+
+    #[test]
+    fn a_job_waits_for_earlier_ones_that_another_worker_holds() {
+        let mut order = Order::default();
+        for _ in 0..3 {
+            assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers);
+        }
+        assert_eq!(order.judge(ROOM, Sequence(1), 4, &consumer(1, 12, 0)), Turn::Now);
+    }
+
+    #[test]
+    fn a_job_passes_a_waiting_one_only_after_another_fetch() {
+        let mut order = Order::default();
+        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
+        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers);
+        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
+        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
+    }
+}
