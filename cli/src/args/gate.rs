@@ -14,7 +14,7 @@ use crate::parse;
 /// cluster's nodes still cannot read them.
 ///
 /// HTTP clients authenticate with an access token created by `gate token`. The gate's configuration file stores only
-/// the hash of each token, and changes to the tokens in that file apply within seconds. By default the gate listens on
+/// the hash of each token, and changes to that file apply within seconds. By default the gate listens on
 /// the loopback address; any other address requires TLS.
 ///
 /// POST /rooms/SUBJECT publishes a message. If the request has an Idempotency-Key header, repeating it within a day

@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use unibus_proto::input::text;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use zeroize::Zeroizing;
 
+use super::browser;
 use super::forward::Forward;
 use super::hook::Hook;
 use super::secret::Secret;
@@ -25,7 +28,7 @@ use crate::parse;
 pub const LISTEN: &str = "127.0.0.1:7480";
 
 /// The file.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Address and port; port 0 takes a free one.
@@ -39,6 +42,9 @@ pub struct Config {
     /// Connections at a time; more are refused at once.
     #[serde(default = "connections_max")]
     pub connections_max: usize,
+    /// Origins of the web pages that may call the gate.
+    #[serde(default, deserialize_with = "browser::origins")]
+    pub origins: Vec<String>,
     /// Tokens and their rights.
     #[serde(default)]
     pub token: Vec<Token>,
@@ -48,20 +54,52 @@ pub struct Config {
     /// URLs that get the messages of rooms.
     #[serde(default)]
     pub forward: Vec<Forward>,
+    /// The file has become unreadable or invalid since these settings were read.
+    #[serde(skip)]
+    pub is_unusable: bool,
+}
+
+/// The gate's file with the content of the files that it names.
+#[derive(PartialEq)]
+pub struct Loaded {
+    /// The settings. If a named file cannot be used, its hook has no secret, or its forward is left out.
+    pub config: Config,
+    /// The errors of such files.
+    pub failures: Vec<Failure>,
 }
 
 /// Certificate and key, PEM.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
     /// The certificate chain.
     pub certificate: PathBuf,
     /// Its key.
     pub key: PathBuf,
+    /// The content of `certificate`.
+    #[serde(skip)]
+    pub chain: Vec<CertificateDer<'static>>,
+    /// The content of `key`.
+    #[serde(skip)]
+    pub key_pem: Secret,
+}
+
+impl Tls {
+    /// Returns whether both files could be read.
+    pub fn is_read(&self) -> bool {
+        !self.chain.is_empty()
+    }
+
+    fn read_files(&mut self) -> Result<()> {
+        let key = pem(&self.key).map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
+        self.key_pem = key.as_str().into();
+        self.chain = certificates(&self.certificate)?;
+        Ok(())
+    }
 }
 
 /// A token, by its hash, and its rights.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
     /// Name for its purpose; messages posted with the token carry it.
@@ -108,22 +146,40 @@ impl Token {
 }
 
 impl Config {
-    /// Reads the file. Its paths are relative to its directory.
+    /// Reads the file and all files that it names, whose paths are relative to its directory.
     pub fn load(path: &Path) -> Result<Self> {
+        let Loaded { config, failures } = Self::read(path)?;
+        failures.into_iter().next().map_or(Ok(config), Err)
+    }
+
+    /// Like [`load`](Self::load), but a named file that cannot be used affects only the table that names it.
+    pub fn read(path: &Path) -> Result<Loaded> {
         let written = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| {
-            Failure::local(format!("read {}: {error}", path.display()))
-                .remedy("to create the file with a first token, run: unibusctl gate token NAME --publish FILTER")
+            let remedy = match error.kind() {
+                io::ErrorKind::PermissionDenied => "let the gate's user read the file: check its owner, group and mode",
+                _ => "to create the file with a first token, run: unibusctl gate token NAME --publish FILTER",
+            };
+            Failure::local(format!("read {}: {error}", path.display())).remedy(remedy)
         })?;
         let mut config = Self::parse(path, &written)?;
+
         let dir = path.parent().unwrap_or(Path::new(""));
+        let mut failures = Vec::new();
+        if let Some(Err(failure)) = config.tls.as_mut().map(Tls::read_files) {
+            failures.push(failure.during("tls"));
+        }
         for hook in &mut config.hook {
-            hook.secret = Secret::load(&dir.join(&hook.secret_file))?;
+            match Secret::load(&dir.join(&hook.secret_file)) {
+                Ok(secret) => hook.secret = Some(secret),
+                Err(failure) => failures.push(failure.during(format!("hook {:?} cannot work", hook.name))),
+            }
         }
-        for forward in &mut config.forward {
-            forward.secret = forward.secret_file.as_ref().map(|file| Secret::load(&dir.join(file))).transpose()?;
-            forward.ca = forward.ca.as_ref().map(|file| dir.join(file));
-        }
-        Ok(config)
+        config.forward.retain_mut(|forward| {
+            let Err(failure) = forward.read_files(dir) else { return true };
+            failures.push(failure.during(format!("forward {:?} cannot work", forward.name)));
+            false
+        });
+        Ok(Loaded { config, failures })
     }
 
     /// Parses the text of the file, written already or not.
@@ -154,13 +210,22 @@ impl Config {
                 return Err(wrong(format!("two {what} have the name {name:?}, expected unique names")));
             }
         }
-        config.forward.iter().try_for_each(Forward::check).map_err(wrong)?;
+        config.forward.iter().try_for_each(|forward| forward.consumer().map(drop)).map_err(wrong)?;
         Ok(config)
     }
 }
 
+/// Reads the certificates of a PEM file, at least one.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let failed = |error: &dyn Display| Failure::local(format!("{}: {error}, expected PEM", path.display()));
+    let pem = pem(path).map_err(|error| failed(&error))?;
+    let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
+    let found = found.map_err(|error| failed(&error))?;
+    if found.is_empty() { Err(failed(&"found no certificate")) } else { Ok(found) }
+}
+
 /// Reads certificates or a key from a file, as people save PEM.
-pub fn pem(path: &Path) -> io::Result<Zeroizing<String>> {
+fn pem(path: &Path) -> io::Result<Zeroizing<String>> {
     Ok(text::pem(&text::decode(&fs::read(path)?)?))
 }
 
@@ -225,6 +290,18 @@ mod tests {
         let config = parse("listen = '0.0.0.0:7480'\n[tls]\ncertificate = 'a.pem'\nkey = '/b.pem'").unwrap();
         let tls = config.tls.unwrap();
         assert_eq!((tls.certificate, tls.key), ("/etc/a.pem".into(), "/b.pem".into()));
+    }
+
+    #[test]
+    fn origins_are_named_one_by_one() {
+        let config = parse("origins = ['https://Board.example.org:443/', 'http://localhost:3000']").unwrap();
+        assert_eq!(config.origins, ["https://board.example.org", "http://localhost:3000"]);
+        for wrong in ["*", "null", "https://*.example.org", "board.example.org", "https://example.org/board"] {
+            assert!(
+                parse(&format!("origins = ['{wrong}']")).unwrap_err().message.contains("origins: found"),
+                "{wrong}"
+            );
+        }
     }
 
     #[test]

@@ -1,201 +1,413 @@
-//! Outgoing webhooks: messages of a room are posted to a URL. Each has a consumer, so nothing is lost while the
-//! receiver is down. A message that the receiver refuses too often is set aside by the consumer; `unibusctl consumer
-//! retry` sends it again.
+//! Outgoing webhooks: the messages of a room are posted to a URL, one after another. Each forward has a consumer, so
+//! nothing is lost while the receiver or the gate is down. While the receiver fails, the whole forward pauses.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::Uri;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use bytes::Bytes;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use unibus_client::{Job, JobError, Start};
+use parking_lot::Mutex;
+use reqwest::Url;
+use rustls_pki_types::CertificateDer;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use unibus_client::{ConsumerUpdate, ErrorCode, Job, JobError, Start, WorkerEvent};
 use unibus_proto::id::{ConsumerName, RoomId};
-use unibus_proto::subject::Subject;
+use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config;
-use super::post::Poster;
+use super::format::{Format, Post};
+use super::receiver::{Receiver, Refusal};
 use super::secret::{Secret, standard_content};
 use crate::exit::{Failure, Result};
-use crate::output::Output;
-use crate::rooms::entry::describe;
 use crate::session::During;
-use crate::time::now_ms;
+use crate::time::{human, now_ms};
 
-/// Messages that are fetched beyond the one that is posted next, which makes batches of 8.
-const PREFETCH: usize = 7;
-/// Time without a failure after which the next one is reported again.
+/// Messages that are fetched beyond the one that is posted next.
+const PREFETCH: usize = 31;
+/// The ack wait of a new consumer. After a crash of the gate, the whole forward waits this long.
+const ACK_WAIT_MS: u64 = 10_000;
+/// Time without a failure of the cluster after which the next one is reported again.
 const RECOVERED: Duration = Duration::from_secs(5);
 /// Pause before a cluster that could not answer is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Pause after the first failed post. It is short because all later messages wait, and it doubles with each failure.
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Time after which a message that keeps failing is fetched again, because it may have been skipped or erased.
+const HOLD_MAX: Duration = Duration::from_secs(5);
+/// Headers that frame or sign a post.
+const RESERVED: [&str; 7] = [
+    "connection",
+    "content-length",
+    "transfer-encoding",
+    "idempotency-key",
+    "webhook-id",
+    "webhook-signature",
+    "webhook-timestamp",
+];
 
 /// A URL that gets the messages of a room.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Forward {
     /// Its name; that of its consumer is `gate-NAME`.
     pub name: String,
     /// The room.
     #[serde(deserialize_with = "config::parsed")]
-    pub room: Subject,
+    room: Subject,
     /// The receiver.
-    #[serde(deserialize_with = "config::parsed")]
-    pub url: Uri,
+    #[serde(deserialize_with = "url")]
+    url: Url,
     /// The body of a post.
     #[serde(default)]
-    pub format: Format,
+    format: Format,
+    /// Further headers of each post.
+    #[serde(default, deserialize_with = "headers")]
+    headers: HeaderMap,
     /// The file with the secret that signs posts, as defined by Standard Webhooks.
-    pub secret_file: Option<PathBuf>,
+    secret_file: Option<PathBuf>,
     /// The content of that file.
     #[serde(skip)]
-    pub secret: Option<Secret>,
-    /// The authorities that verify an https URL, PEM; by default those of the system.
-    pub ca: Option<PathBuf>,
+    secret: Option<Secret>,
+    /// The file with the authorities that verify an https URL; by default those of the system do.
+    ca: Option<PathBuf>,
+    /// The content of that file.
+    #[serde(skip)]
+    authorities: Vec<CertificateDer<'static>>,
 }
 
-/// The part of a message that is posted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Format {
-    /// The message as the gate shows it, in JSON.
-    #[default]
-    Message,
-    /// Only the body of the message.
-    Body,
-    /// `{"text": ...}`, which Slack, Mattermost and other chats show in a channel.
-    Chat,
-}
-
-impl Format {
-    /// The body of the request, and its type.
-    fn render(self, message: &Value, body: &Bytes) -> (Bytes, &'static str) {
-        let json = |value: &Value| (value.to_string().into(), "application/json");
-        match self {
-            Self::Message => json(message),
-            Self::Body => (body.clone(), "application/octet-stream"),
-            Self::Chat => json(&json!({ "text": plain(&String::from_utf8_lossy(body)) })),
-        }
+/// The URL and the headers may hold secrets.
+impl fmt::Debug for Forward {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Forward").field("name", &self.name).field("room", &self.room).finish_non_exhaustive()
     }
 }
 
-/// Text without links, mentions or commands for a chat.
-fn plain(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+fn url<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<Url, D::Error> {
+    let url = Url::parse(&String::deserialize(deserializer)?).ok();
+    url.filter(|url| matches!(url.scheme(), "http" | "https"))
+        .ok_or_else(|| D::Error::custom("the url is invalid, expected http:// or https:// followed by a host"))
+}
+
+fn headers<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<HeaderMap, D::Error> {
+    let mut headers = HeaderMap::new();
+    for (written, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
+        let wrong = |problem: &str| D::Error::custom(format!("header {written:?}: {problem}"));
+        let name: HeaderName = written.parse().map_err(|_| wrong("expected a name of letters, digits and hyphens"))?;
+        if RESERVED.contains(&name.as_str()) {
+            return Err(wrong("the gate sets this header itself; remove it"));
+        }
+        let mut value: HeaderValue = value.parse().map_err(|_| wrong("expected a value without control characters"))?;
+        value.set_sensitive(true);
+        headers.insert(name, value);
+    }
+    Ok(headers)
 }
 
 impl Forward {
-    /// Checks that the URL can be posted to.
-    pub fn check(&self) -> std::result::Result<(), String> {
-        let is_known = matches!(self.url.scheme_str(), Some("http" | "https")) && self.url.host().is_some();
-        if !is_known {
-            return Err(format!(
-                "forward {:?}: the url {} is invalid, expected http:// or https:// followed by a host",
-                self.name, self.url
-            ));
-        }
-        self.consumer().map(drop)
-    }
-
-    fn consumer(&self) -> std::result::Result<ConsumerName, String> {
+    /// The name of its consumer.
+    pub fn consumer(&self) -> std::result::Result<ConsumerName, String> {
         format!("gate-{}", self.name).parse().map_err(|error| format!("forward {:?}: {error}", self.name))
     }
 
-    /// Posts messages until the gate ends.
-    pub async fn run(self, gate: Arc<Gate>, out: Output) {
-        let forward = Arc::new(self);
+    /// Reads the files that it names, relative to `dir`.
+    pub fn read_files(&mut self, dir: &Path) -> Result<()> {
+        self.secret = self.secret_file.as_ref().map(|file| Secret::load(&dir.join(file))).transpose()?;
+        if let Some(file) = &self.ca {
+            self.authorities = config::certificates(&dir.join(file)).map_err(|failure| failure.during("ca"))?;
+        }
+        Ok(())
+    }
+
+    fn headers(&self, id: &str, post: &Post) -> HeaderMap {
+        let text = |text: &str| HeaderValue::from_str(text).expect("ids, numbers and base64 are visible ASCII");
+        let seconds = (now_ms() / 1_000).to_string();
+        let mut headers = self.headers.clone();
+        headers.entry(header::CONTENT_TYPE).or_insert_with(|| post.kind.clone());
+        headers.insert("webhook-id", text(id));
+        headers.insert("webhook-timestamp", text(&seconds));
+        headers.insert("idempotency-key", text(id));
+        if let Some(secret) = &self.secret {
+            let signature = secret.standard().sign(&standard_content(id, &seconds, &post.body));
+            headers.insert("webhook-signature", text(&format!("v1,{}", BASE64.encode(signature))));
+        }
+        headers
+    }
+}
+
+/// The running forwards of a gate.
+#[derive(Default)]
+pub struct Forwarders(Vec<(Arc<Forwarder>, JoinHandle<()>)>);
+
+impl Forwarders {
+    /// Ends the forwards that are not `wanted` any more or have changed, and begins the others. A forward that ends
+    /// finishes its current post, and its consumer keeps the successor from passing that post.
+    pub fn update(&mut self, gate: &Arc<Gate>, wanted: &[Forward]) {
+        self.0.retain(|(_, task)| !task.is_finished());
+        for (forwarder, _) in self.0.iter().filter(|(forwarder, _)| !wanted.contains(&forwarder.forward)) {
+            forwarder.is_ending.send_replace(true);
+        }
+        for forward in wanted {
+            if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_ending.borrow()) {
+                let forwarder = Arc::new(Forwarder {
+                    forward: forward.clone(),
+                    gate: gate.clone(),
+                    is_ending: watch::Sender::new(false),
+                    progress: Mutex::default(),
+                });
+                self.0.push((forwarder.clone(), tokio::spawn(forwarder.run())));
+            }
+        }
+    }
+
+    /// Ends all forwards, and waits until they have acknowledged their accepted posts.
+    pub async fn drain(self) {
+        for (forwarder, _) in &self.0 {
+            forwarder.is_ending.send_replace(true);
+        }
+        for (_, task) in self.0 {
+            drop(task.await);
+        }
+    }
+}
+
+/// A running forward.
+struct Forwarder {
+    forward: Forward,
+    gate: Arc<Gate>,
+    is_ending: watch::Sender<bool>,
+    progress: Mutex<Progress>,
+}
+
+/// The state of the current message, which outlasts fetching that message again.
+#[derive(Default)]
+struct Progress {
+    id: String,
+    /// Number of its posts that the receiver has accepted.
+    accepted: usize,
+    /// Number of posts in a row that have failed.
+    failures: u32,
+    /// The receiver has answered 410.
+    is_gone: bool,
+}
+
+impl Forwarder {
+    async fn ending(&self) {
+        drop(self.is_ending.subscribe().wait_for(|is_ending| *is_ending).await);
+    }
+
+    fn log(&self, text: impl fmt::Display) {
+        self.gate.log(format!("forward {:?}: {text}", self.forward.name));
+    }
+
+    fn note_paused(&self, is_paused: bool) {
+        self.gate.metrics.note_paused(&self.forward.name, is_paused);
+    }
+
+    /// Posts messages until the forward ends.
+    async fn run(self: Arc<Self>) {
         let mut is_told = false;
         let mut first_room = None;
-        loop {
+        while !*self.is_ending.borrow() {
             let begun = Instant::now();
-            let ended = forward.deliver(&gate, &mut first_room, out).await;
-            if gate.stop.is_wanted() {
-                return;
+            let delivered = self.deliver(&mut first_room).await;
+            if self.progress.lock().is_gone {
+                self.ending().await;
             }
-            is_told &= begun.elapsed() < RECOVERED;
-            if let Err(failure) = ended
-                && !std::mem::replace(&mut is_told, true)
-            {
-                out.hint(format!("forward {:?} is waiting: {} [{}]", forward.name, failure.message, failure.code));
+            let Err(failure) = delivered else { continue };
+
+            self.note_paused(true);
+            if !is_told || begun.elapsed() >= RECOVERED {
+                self.log(format!("waiting: {} [{}]", failure.message, failure.code));
             }
-            tokio::select! {
-                () = tokio::time::sleep(PAUSE) => {}
-                () = gate.stop.wanted() => return,
-            }
+            is_told = true;
+            drop(tokio::time::timeout(PAUSE, self.ending()).await);
+        }
+        if self.gate.config().forward.iter().all(|forward| forward.name != self.forward.name) {
+            self.gate.metrics.forget_forward(&self.forward.name);
         }
     }
 
-    /// Posts the messages of the room that has the subject now. `first_room` is the one that had it at the first call.
-    async fn deliver(self: &Arc<Self>, gate: &Gate, first_room: &mut Option<RoomId>, out: Output) -> Result<()> {
-        let name = self.consumer().map_err(Failure::local)?;
-        let step = format!("forward {:?} from {}", self.name, self.room);
-        let prepare = async {
-            let room = gate.rooms.get(&self.room).await?;
-            // An existing consumer continues from its position. A new one begins with new messages, and in a room that
-            // was created again all messages are new.
-            let start = if *first_room.get_or_insert(room.id) == room.id { Start::Latest } else { Start::Earliest };
-            let settings = ConsumerSettings::default();
-            room.bus.change_consumer(room.id, name.as_str(), settings, Some(start), false).await.during(&step)?;
-            Ok::<_, Failure>(room)
-        };
+    /// Posts the messages of the room that has the subject now, until the forward ends or the room is removed.
+    async fn deliver(self: &Arc<Self>, first_room: &mut Option<RoomId>) -> Result<()> {
+        let Forward { room: subject, url, authorities, .. } = &self.forward;
+        let name = self.forward.consumer().map_err(Failure::local)?;
         // Nothing needs draining yet, so an unreachable cluster must not delay the end of the gate.
         let room = tokio::select! {
-            room = prepare => room?,
-            () = gate.stop.wanted() => return Ok(()),
+            room = self.prepare(&name, first_room) => room?,
+            () = self.ending() => return Ok(()),
         };
-        let poster = Arc::new(Poster::new(&self.url, self.ca.as_deref()).map_err(Failure::local)?);
+        let receiver = Arc::new(Receiver::new(url, authorities).map_err(Failure::local)?);
+        self.note_paused(self.progress.lock().failures > 0);
 
-        let stop = gate.stop.clone();
-        let worker = room
-            .bus
-            .worker(self.room.as_str(), name.as_str())
-            .in_room(room.id)
-            .prefetch(PREFETCH)
-            .fail_on_outage()
-            .shutdown_on(async move { stop.wanted().await });
-        worker.run(|job| self.clone().post(poster.clone(), job, out)).await.map(drop).during(&step)
-    }
-
-    async fn post(self: Arc<Self>, poster: Arc<Poster>, job: Job, out: Output) -> std::result::Result<(), JobError> {
-        let Job { message, deliveries, .. } = job;
-        let (body, kind) = self.format.render(&describe(&message, None), &message.body);
-        // Sequences repeat in a room that is created again, and after a restore. Standard Webhooks forbids dots.
-        let id = format!("{}_{}_{}", message.room_id, message.sequence, message.time_ms);
-        let seconds = (now_ms() / 1_000).to_string();
-        let mut headers = vec![
-            ("content-type", kind.to_owned()),
-            ("webhook-id", id.clone()),
-            ("webhook-timestamp", seconds.clone()),
-            ("idempotency-key", id.clone()),
-        ];
-        if let Some(secret) = &self.secret {
-            let signature = secret.standard().sign(&standard_content(&id, &seconds, &body));
-            headers.push(("webhook-signature", format!("v1,{}", BASE64.encode(signature))));
+        while !*self.is_ending.borrow() && !self.progress.lock().is_gone {
+            let stopper = self.clone();
+            let observer = self.clone();
+            let worker = self.gate.bus.worker(subject.as_str(), name.as_str()).in_room(room).in_order();
+            let worker = worker.prefetch(PREFETCH).job_timeout(Duration::MAX).fail_on_outage();
+            let worker = worker.shutdown_on(async move { stopper.ending().await });
+            let worker = worker.on_event(move |event| observer.observe(&event));
+            worker.run(|job| self.clone().post(receiver.clone(), job)).await.during(format!("read {subject}"))?;
         }
-        poster.post(&headers, body).await.map_err(|why| {
-            let Self { name, room, .. } = &*self;
-            let sequence = message.sequence;
-            out.hint(format!("forward {name:?}: delivery of {room}/{sequence} failed on attempt {deliveries}: {why}"));
-            // The details may name the receiver, which the nodes need not know.
-            JobError::retry("the receiver did not accept the message")
-        })
+        Ok(())
     }
+
+    /// Creates the consumer unless it exists, and returns its room. `first_room` had the subject at the first call.
+    async fn prepare(&self, name: &ConsumerName, first_room: &mut Option<RoomId>) -> Result<RoomId> {
+        let subject = &self.forward.room;
+        let step = format!("create consumer {name} of {subject}");
+        let bus = &self.gate.bus;
+        let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
+        let filters = bus.client().filter_consumers().await.during(&step)?;
+        let has_filter = filters.iter().any(|known| known.name == name.as_str() && known.filter == subject.as_str());
+        // A room that cannot be listed fails below, with a better message.
+        let consumers = match bus.client().consumers(subject).await {
+            Err(error) if error.is_transient() => return Err(error).during(&step),
+            listed => listed.unwrap_or_default(),
+        };
+        let exists = consumers.iter().any(|known| known.name == name.as_str());
+        // An existing consumer keeps the settings that its operator has chosen.
+        let ack_wait_ms = if exists { 0 } else { ACK_WAIT_MS };
+        let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
+
+        // With the filter, the cluster gives the consumer to each later room of this subject, also while no gate runs.
+        if !has_filter {
+            match bus.client().put_filter_consumer(&filter, name, ConsumerUpdate::default().settings(settings)).await {
+                Err(error) if matches!(error.code, ErrorCode::VersionSkew | ErrorCode::QuotaExceeded) => {}
+                put => put.during(&step)?,
+            }
+        }
+
+        // Without it, only a running gate knows that all messages of a room that was created again are new.
+        let room = self.gate.rooms.get(subject).await?.id;
+        let start = if *first_room.get_or_insert(room) == room { Start::Latest } else { Start::Earliest };
+        bus.change_consumer(room, name.as_str(), settings, Some(start), false).await.during(&step)?;
+        Ok(room)
+    }
+
+    fn observe(&self, event: &WorkerEvent) {
+        if let WorkerEvent::Deferred { message, refusal, .. } = event {
+            let place = format!("{}/{}", message.subject, message.sequence);
+            self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when its key arrives"));
+        }
+    }
+
+    /// Posts a message. Unless the receiver accepts or rejects it, it goes back to the consumer as the next one.
+    async fn post(self: Arc<Self>, receiver: Arc<Receiver>, job: Job) -> std::result::Result<(), JobError> {
+        let Forward { name, room, format, .. } = &self.forward;
+        let message = job.message;
+        let sequence = message.sequence;
+        // Sequences repeat in a room that is created again, and after a restore. Standard Webhooks forbids dots.
+        let id = format!("{}_{sequence}_{}", message.room_id, message.time_ms);
+        let posts = format.render(&message);
+        let begun = Instant::now();
+        let mut part = self.resume(&id);
+
+        while let Some(post) = posts.get(part) {
+            let part_id = if part == 0 { id.clone() } else { format!("{id}_{part}") };
+            match receiver.post(self.forward.headers(&part_id, post), post.body.clone()).await {
+                Ok(()) => {
+                    part += 1;
+                    self.note_answer("accepted", part);
+                    if part < posts.len() && *self.is_ending.borrow() {
+                        return Err(JobError::shutdown());
+                    }
+                }
+                Err(Refusal::Rejected(status)) => {
+                    self.note_answer("rejected", part);
+                    self.log(format!(
+                        "the receiver rejects {room}/{sequence} with {status}, so it is a dead letter; to post it \
+                         again, run: unibusctl consumer dead retry {room} gate-{name}"
+                    ));
+                    return Err(JobError::dead_letter(format!("the receiver answered {status}")));
+                }
+                Err(Refusal::Gone) => {
+                    self.note_failure();
+                    self.progress.lock().is_gone = true;
+                    self.log(format!(
+                        "the receiver answers 410 Gone, so the forward has stopped at {room}/{sequence}; change its \
+                         `url`, or restart the gate"
+                    ));
+                    return Err(JobError::shutdown());
+                }
+                Err(Refusal::Unavailable { why, pause }) => {
+                    let pause = pause.max(backoff(self.note_failure()));
+                    self.log(format!("{room}/{sequence} was not delivered: {why}; next attempt in {}", human(pause)));
+                    let is_ending = tokio::time::timeout(pause, self.ending()).await.is_ok();
+                    if is_ending || begun.elapsed() >= HOLD_MAX {
+                        return Err(JobError::shutdown());
+                    }
+                }
+            }
+        }
+        // A consumer that is reset delivers the same message again.
+        self.progress.lock().accepted = 0;
+        Ok(())
+    }
+
+    /// Makes a message the current one, and returns the number of its posts that were accepted before.
+    fn resume(&self, id: &str) -> usize {
+        let mut progress = self.progress.lock();
+        if progress.id != id {
+            id.clone_into(&mut progress.id);
+            progress.accepted = 0;
+        }
+        progress.accepted
+    }
+
+    /// Records that the receiver has decided about a post.
+    fn note_answer(&self, outcome: &'static str, accepted: usize) {
+        self.gate.metrics.count_post(&self.forward.name, outcome);
+        let mut progress = self.progress.lock();
+        progress.accepted = accepted;
+        if std::mem::take(&mut progress.failures) > 0 {
+            self.note_paused(false);
+        }
+    }
+
+    /// Records a failed post, and returns the number of failures in a row.
+    fn note_failure(&self) -> u32 {
+        self.gate.metrics.count_post(&self.forward.name, "failed");
+        self.note_paused(true);
+        let mut progress = self.progress.lock();
+        progress.failures += 1;
+        progress.failures
+    }
+}
+
+fn backoff(failures: u32) -> Duration {
+    BACKOFF_FIRST.saturating_mul(2_u32.saturating_pow(failures - 1)).min(BACKOFF_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(more: &str) -> std::result::Result<Forward, String> {
+        toml::from_str(&format!("name = 'a'\nroom = 'b'\n{more}")).map_err(|error| error.message().to_owned())
+    }
+
     #[test]
-    fn a_chat_is_shown_text_and_nothing_else() {
-        let body = Bytes::from_static(b"disk <!channel> & <http://x|y>");
-        let (posted, _) = Format::Chat.render(&Value::Null, &body);
-        let posted: Value = serde_json::from_slice(&posted).unwrap();
-        assert_eq!(posted["text"], "disk &lt;!channel&gt; &amp; &lt;http://x|y&gt;");
-        assert_eq!(Format::Body.render(&Value::Null, &body).0, body);
+    fn secrets_in_the_url_and_in_headers_are_never_shown() {
+        let forward = parse("url = 'https://bot:hunter2@chat/hunter2'\nheaders = { X-Key = 'hunter2' }").unwrap();
+        assert!(!format!("{forward:?}").contains("hunter2"));
+        for wrong in ["url = 'ftp://hunter2'", "url = 'http://a'\nheaders = { X-Key = \"hunter2\\n\" }"] {
+            assert!(!parse(wrong).unwrap_err().contains("hunter2"), "{wrong}");
+        }
+        assert!(parse("url = 'http://a'\nheaders = { Webhook-Id = '1' }").unwrap_err().contains("sets this header"));
+    }
+
+    #[test]
+    fn the_pause_doubles_up_to_its_limit() {
+        assert_eq!([1, 2, 3, 12, 9_999].map(|failures| backoff(failures).as_millis()), [20, 40, 80, 30_000, 30_000]);
     }
 }

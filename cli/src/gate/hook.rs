@@ -1,17 +1,20 @@
-//! `POST /hooks/NAME`: incoming webhooks of forges, CI servers and monitoring. The signature is verified over the
-//! received bytes before anything is parsed; a repeated delivery is stored once.
+//! `POST /hooks/NAME`: incoming webhooks of forges, CI servers and monitoring. The signature is verified before
+//! anything is stored, and a repeated delivery is stored once.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use percent_encoding::percent_decode;
 use ring::digest;
 use serde::Deserialize;
 use serde_json::json;
-use unibus_client::Message;
+use unibus_client::{Ack, Message, in_same_trace};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::subject::Subject;
@@ -21,15 +24,23 @@ use super::Gate;
 use super::config;
 use super::problem::Problem;
 use super::publish::{VIA, producer_name};
+use super::request::{BODY_BYTES_PER_SECOND_MIN, Held, credential, misconfigured, unquoted};
 use super::routes::{Answered, object};
 use super::secret::{Secret, standard_content};
-use crate::time::{now_ms, rfc3339};
+use crate::exit::Failure;
+use crate::session::During;
+use crate::time::{human, now_ms, rfc3339};
 
+/// Largest delivery, in bytes. GitHub sends up to 25 MB.
+const DELIVERY_BYTES_MAX: usize = 25 << 20;
+/// Time beyond the gate's patience after which a sender is answered. The cluster's own error is the better answer.
+const GRACE: Duration = Duration::from_millis(500);
+const JSON: &str = "application/json";
 /// Largest difference of a signed time, in milliseconds: an older delivery is a replay.
 const SKEW_MS: u64 = 5 * 60_000;
 
 /// A sender of webhooks.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hook {
     /// The last part of its path.
@@ -41,9 +52,26 @@ pub struct Hook {
     pub room: Subject,
     /// The file with its secret.
     pub secret_file: PathBuf,
-    /// The content of that file.
+    /// The content of that file; `None` while the file cannot be used.
     #[serde(skip)]
-    pub secret: Secret,
+    pub secret: Option<Secret>,
+    /// The rule by which it recognises a repeated delivery.
+    #[serde(default)]
+    pub deduplicate: Deduplicate,
+}
+
+/// The parts in which two deliveries must be equal to count as one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Deduplicate {
+    /// The id and the body. Forges send equal bodies for different events, and some send equal ids.
+    #[default]
+    #[serde(rename = "id+body")]
+    IdAndBody,
+    /// The body. Forges do not sign the id, so only this rule stops a delivery that is replayed under another id.
+    Body,
+    /// The id.
+    Id,
 }
 
 /// Schemes with which a sender proves that it has the secret.
@@ -61,7 +89,7 @@ pub enum Kind {
     Drone,
     /// Standard Webhooks, as the gate itself sends them.
     Standard,
-    /// `Authorization: Bearer`: Alertmanager, Woodpecker's plugins, scripts.
+    /// The secret itself, as a bearer token or a password: Alertmanager, the plugins of CI servers, scripts.
     #[serde(alias = "alertmanager", alias = "woodpecker")]
     Token,
 }
@@ -70,7 +98,20 @@ fn get<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a str> {
     names.iter().find_map(|name| headers.get(*name)?.to_str().ok())
 }
 
-impl Hook {
+/// A hook with its secret.
+struct Sender<'a> {
+    kind: Kind,
+    secret: &'a Secret,
+}
+
+/// The content of a genuine delivery.
+#[derive(Debug, PartialEq)]
+struct Payload {
+    body: Bytes,
+    content_type: Option<String>,
+}
+
+impl Sender<'_> {
     /// The header with the proof; `None` if it is missing.
     fn proof<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
         match self.kind {
@@ -94,10 +135,21 @@ impl Hook {
             Kind::Gitlab if !headers.contains_key("webhook-signature") => self.secret.is(proof),
             Kind::Gitlab | Kind::Standard => self.is_standard(headers, proof, body, now_ms),
             Kind::Drone => self.is_http_signature(headers, proof, body, now_ms),
-            Kind::Token => {
-                let (scheme, token) = proof.split_once(' ').unwrap_or_default();
-                scheme.eq_ignore_ascii_case("bearer") && self.secret.is(token.trim())
-            }
+            Kind::Token => credential(proof).is_some_and(|token| self.secret.is(&token)),
+        }
+    }
+
+    /// The content of a delivery, if it is genuine. A forge may wrap its JSON in a form: then GitHub signs the form, and
+    /// Gitea the JSON.
+    fn open(&self, headers: &HeaderMap, body: &Bytes, now_ms: u64) -> Option<Payload> {
+        let content_type = get(headers, &["content-type"]);
+        let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
+        let is_forge = matches!(self.kind, Kind::Github | Kind::Forgejo);
+        let is_genuine = self.is_genuine(headers, body, now_ms);
+        match body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(form_value) {
+            Some(json) => (is_genuine || self.is_genuine(headers, &json, now_ms))
+                .then(|| Payload { body: json.into(), content_type: Some(JSON.into()) }),
+            None => is_genuine.then(|| Payload { body: body.clone(), content_type: content_type.map(cut) }),
         }
     }
 
@@ -134,63 +186,151 @@ impl Hook {
             && is_fresh
     }
 
-    /// The id of a delivery, if it has one. It is covered by the signature, if there is one: whoever repeats a signed
-    /// delivery cannot make another one of it.
-    fn delivery(&self, headers: &HeaderMap, body: &[u8]) -> Option<String> {
-        let named = |names: &[&str]| get(headers, names).map(str::to_owned);
+    /// The id that the sender has given a delivery.
+    fn id(&self, headers: &HeaderMap) -> Option<String> {
+        let named = |names: &[&str]| get(headers, names).map(|id| unquoted(id).to_owned());
         match self.kind {
-            // These sign the body alone, and not the id beside it.
-            Kind::Github | Kind::Forgejo => Some(hex::encode(self.secret.sign(body))),
+            Kind::Github => named(&["x-github-delivery"]),
+            Kind::Forgejo => named(&["x-forgejo-delivery", "x-gitea-delivery"]),
             Kind::Gitlab => named(&["webhook-id", "idempotency-key", "x-gitlab-event-uuid"]),
             Kind::Standard => named(&["webhook-id"]),
             Kind::Drone => named(&["digest"]).zip(named(&["date"])).map(|(digest, date)| format!("{date} {digest}")),
             Kind::Token => named(&["idempotency-key"]),
         }
     }
+
+    /// The key under which a delivery is stored once; `None` if each one is stored. The body enters it as a signature,
+    /// because nodes could guess a body from its plain hash.
+    fn key(&self, rule: Deduplicate, headers: &HeaderMap, body: &[u8]) -> Option<String> {
+        let signature = || hex::encode(self.secret.sign(body));
+        match (rule, self.id(headers)) {
+            (Deduplicate::IdAndBody, Some(id)) => Some(format!("{id} {}", signature())),
+            (Deduplicate::Id, Some(id)) => Some(id),
+            (Deduplicate::Body, _) => Some(signature()),
+            // A forge always sends an id, so a delivery without one is a replay.
+            (_, None) => matches!(self.kind, Kind::Github | Kind::Forgejo).then(signature),
+        }
+    }
 }
 
-/// Handles a delivery.
+/// Decodes the first value of a form.
+fn form_value(form: &[u8]) -> Vec<u8> {
+    let value = form.iter().take_while(|&&byte| byte != b'&');
+    let value: Vec<u8> = value.map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
+    percent_decode(&value).collect()
+}
+
+/// A genuine delivery on its way to the room.
+struct Delivery {
+    room: Subject,
+    key: Option<String>,
+    headers: Vec<Header>,
+    payload: Payload,
+    _memory: Held,
+}
+
+/// Handles a delivery, and logs and counts a refusal.
 pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, request: Request) -> Answered {
-    let (parts, body) = request.into_parts();
-    let headers = &parts.headers;
-    let config = gate.config();
-    let refused = |why: &str| {
-        let message = format!("hook {:?}: {why}; nothing was stored", name.chars().take(60).collect::<String>());
-        Problem::new(StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated, message)
+    let delivery = match receive(&gate, &name, request).await {
+        Ok(delivery) => delivery,
+        Err(problem) => return Err(refuse(&gate, &name, problem)),
     };
-    // The answer is the same for unknown names, so that guessing reveals nothing.
-    let hook = config.hook.iter().find(|hook| hook.name == name).filter(|hook| hook.proof(headers).is_some());
-    let hook = hook.ok_or_else(|| refused("no hook has that name, or the request's signature is wrong"))?;
-    let held = gate.memory.read(headers, body, BODY_BYTES_MAX).await?;
-    if !hook.is_genuine(headers, &held.bytes, now_ms()) {
-        return Err(refused("the signature does not match, or is too old"));
-    }
-    let event =
-        get(headers, &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"]);
-    let named = [
-        (VIA, Some(format!("hook/{name}"))),
-        ("event", event.map(cut)),
-        ("content-type", get(headers, &[header::CONTENT_TYPE.as_str()]).map(cut)),
-    ];
-    let named = named.into_iter().filter_map(|(name, value)| Some(Header { name: name.into(), value: value? }));
-    let message = Message { headers: named.collect(), body: held.bytes.clone() };
-    let room = gate.rooms.get(&hook.room).await?;
-    let published = match hook.delivery(headers, &held.bytes).filter(|_| room.is_stored) {
-        Some(delivery) => {
-            gate.rooms
-                .publish_once(&hook.room, &producer_name(&format!("hook/{name}"), &delivery), vec![message], None)
-                .await?
-        }
-        None => room.publish(vec![message], None).await?,
+    let subject = delivery.room.clone();
+    let transfer = Duration::from_secs(delivery.payload.body.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
+    let limit = gate.patience + GRACE + transfer;
+
+    // GitHub hangs up after 10 s and never repeats a delivery, so storing must not end with the connection.
+    let storing = tokio::spawn(in_same_trace(async move {
+        let stored = store(&gate, delivery).await.map_err(|failure| refuse(&gate, &name, failure.into()))?;
+        gate.metrics.count_delivery(&name, if stored.is_none_or(|ack| ack.duplicate) { "duplicate" } else { "stored" });
+        Ok::<_, Problem>(stored)
+    }));
+    let Ok(Ok(stored)) = tokio::time::timeout(limit, storing).await else {
+        let message = format!("publish to {subject}: the cluster gave no answer within {}", human(limit));
+        return Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, ErrorCode::OutcomeUnknown, message));
     };
-    let ack = published.first;
+    let stored = stored?;
     let value = json!({
-        "subject": hook.room.as_str(),
-        "sequence": room.is_stored.then_some(ack.sequence.0),
-        "time": rfc3339(ack.time_ms),
-        "duplicate": ack.duplicate,
+        "subject": subject.as_str(),
+        "sequence": stored.map(|ack| ack.sequence.0).filter(|sequence| *sequence > 0),
+        "time": rfc3339(stored.map_or_else(now_ms, |ack| ack.time_ms)),
+        "duplicate": stored.is_none_or(|ack| ack.duplicate),
     });
     Ok(object("stored", value))
+}
+
+/// Logs and counts a delivery that was not stored.
+fn refuse(gate: &Gate, name: &str, problem: Problem) -> Problem {
+    // Senders of webhooks take 410 as the end of the hook, but its room may be created again.
+    let problem =
+        if problem.status() == StatusCode::GONE { problem.with_status(StatusCode::NOT_FOUND) } else { problem };
+    let outcome = match problem.status() {
+        StatusCode::UNAUTHORIZED => "unauthenticated",
+        StatusCode::PAYLOAD_TOO_LARGE => "too_large",
+        _ => "failed",
+    };
+    let is_known = gate.config().hook.iter().any(|hook| hook.name == name);
+    gate.metrics.count_delivery(if is_known { name } else { "" }, outcome);
+    let name: String = name.chars().take(60).collect();
+    let unknown = if is_known { "" } else { " (not configured)" };
+    gate.log(format!("hook {name:?}{unknown}: refused a delivery with {}: {}", problem.status(), problem.message()));
+    problem
+}
+
+/// Reads and verifies a delivery.
+async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, Problem> {
+    let (parts, body) = request.into_parts();
+    let headers = &parts.headers;
+    let config = gate.usable_config()?;
+    let refused = |why: &str| {
+        Problem::new(StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated, format!("{why}; nothing was stored"))
+    };
+    // The answer is the same for unknown names, so that guessing reveals nothing.
+    let unsigned = || refused("no hook has that name, or the request has no signature of the hook's kind");
+    let hook = config.hook.iter().find(|hook| hook.name == name).ok_or_else(unsigned)?;
+    let secret = hook.secret.as_ref().ok_or_else(|| misconfigured("the hook's secret file"))?;
+    let sender = Sender { kind: hook.kind, secret };
+    sender.proof(headers).ok_or_else(unsigned)?;
+
+    let held = gate.memory.read(headers, body, DELIVERY_BYTES_MAX).await?;
+    let payload = sender.open(headers, &held.bytes, now_ms());
+    let payload = payload.ok_or_else(|| refused("the signature does not match, or is too old"))?;
+    let via = format!("hook/{name}");
+    let key = sender.key(hook.deduplicate, headers, &payload.body).map(|key| producer_name(&via, &key));
+    let event =
+        get(headers, &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"]);
+    let named = [(VIA, Some(via)), ("event", event.map(cut)), ("content-type", payload.content_type.clone())];
+    let named = named.into_iter().filter_map(|(name, value)| Some(Header { name: name.into(), value: value? }));
+    Ok(Delivery { room: hook.room.clone(), key, headers: named.collect(), payload, _memory: held })
+}
+
+/// Stores a delivery, as a file if it is too large for a message. `None` stands for a duplicate at an unknown place.
+async fn store(gate: &Gate, delivery: Delivery) -> Result<Option<Ack>, Failure> {
+    let Payload { body, content_type } = &delivery.payload;
+    let room = gate.rooms.get(&delivery.room).await?;
+    let is_file = body.len() > BODY_BYTES_MAX;
+    let mut message = if is_file {
+        let is_json = content_type.as_ref().is_some_and(|kind| kind.starts_with(JSON));
+        let name = if is_json { "delivery.json" } else { "delivery" };
+        let step = format!("store {} bytes as a file in {}", body.len(), room.subject);
+        let (publisher, _) = room.writer(None).await?;
+        let mut writer = room.bus.begin_file(&publisher, name).await.during(&step)?;
+        writer.write(body).await.during(&step)?;
+        writer.into_message().await.during(&step)?
+    } else {
+        Message::new(body.clone())
+    };
+    message.headers.extend(delivery.headers.iter().cloned());
+
+    let published = match delivery.key.as_ref().filter(|_| room.is_stored) {
+        Some(key) => gate.rooms.publish_once(&room.subject, key, vec![message], None).await,
+        None => room.publish(vec![message], None).await,
+    };
+    match published {
+        // Each copy of a file has a key of its own, so a plaintext room sees another message under the same id.
+        Err(failure) if is_file && failure.code == ErrorCode::IdReused.as_str() => Ok(None),
+        published => Ok(Some(published?.first)),
+    }
 }
 
 fn cut(text: &str) -> String {
@@ -204,16 +344,47 @@ mod tests {
     const NOW_MS: u64 = 1_577_836_800_000;
     const DATE: &str = "Wed, 01 Jan 2020 00:00:00 GMT";
 
+    const SECRET: &str = "It's a Secret to Everybody";
+
+    fn header_map(headers: &[(&'static str, String)]) -> HeaderMap {
+        headers.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
     fn is_genuine(kind: Kind, headers: &[(&'static str, String)], body: &[u8]) -> bool {
-        let hook = Hook {
-            name: "forge".into(),
-            kind,
-            room: "ci.push".parse().unwrap(),
-            secret_file: PathBuf::new(),
-            secret: "It's a Secret to Everybody".into(),
+        Sender { kind, secret: &SECRET.into() }.is_genuine(&header_map(headers), body, NOW_MS)
+    }
+
+    #[test]
+    fn a_form_is_signed_whole_or_by_its_payload() {
+        let secret = Secret::from(SECRET);
+        let form = Bytes::from("payload=%7B%22a%22%3A+%221%2B1%22%7D");
+        let json = r#"{"a": "1+1"}"#;
+        let open = |signed: &[u8]| {
+            let headers = header_map(&[
+                ("content-type", "application/x-www-form-urlencoded".into()),
+                ("x-gitea-signature", hex::encode(secret.sign(signed))),
+            ]);
+            Sender { kind: Kind::Forgejo, secret: &secret }.open(&headers, &form, NOW_MS)
         };
-        let headers = headers.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap())).collect();
-        hook.is_genuine(&headers, body, NOW_MS)
+        let expected = Some(Payload { body: json.into(), content_type: Some(JSON.into()) });
+        assert_eq!(open(&form), expected);
+        assert_eq!(open(json.as_bytes()), expected);
+        assert_eq!(open(b"{}"), None);
+    }
+
+    #[test]
+    fn the_rule_decides_which_deliveries_are_one() {
+        let secret = Secret::from(SECRET);
+        let sender = Sender { kind: Kind::Gitlab, secret: &secret };
+        for (rule, merges_ids, merges_bodies) in
+            [(Deduplicate::IdAndBody, false, false), (Deduplicate::Body, true, false), (Deduplicate::Id, false, true)]
+        {
+            let key = |id: &str, body: &[u8]| sender.key(rule, &header_map(&[("idempotency-key", id.into())]), body);
+            assert_eq!(key("1", b"a"), key("\"1\"", b"a"), "{rule:?}");
+            assert_eq!(key("1", b"a") == key("2", b"a"), merges_ids, "{rule:?}");
+            assert_eq!(key("1", b"a") == key("1", b"b"), merges_bodies, "{rule:?}");
+        }
+        assert_eq!(sender.key(Deduplicate::IdAndBody, &HeaderMap::new(), b"a"), None);
     }
 
     /// The example of GitHub's documentation.

@@ -1,19 +1,24 @@
 //! The gate: HTTP for programs without an SDK. It signs in with a device of its own, outside the nodes, so it reads
 //! and writes encrypted rooms while the nodes cannot.
 //!
-//! - [`config`] is its file, [`request`] checks requests, [`problem`] renders errors;
-//! - [`server`] accepts and limits connections, [`routes`] lists the paths;
+//! - [`config`] is its file and [`reload`] follows it, [`request`] checks requests, [`problem`] renders errors;
+//! - [`server`] accepts and limits connections, [`routes`] lists the paths, [`browser`] adds CORS;
 //! - [`crate::rooms`] has the state of each room that all requests share;
-//! - [`hook`] receives webhooks and [`forward`] sends them, [`work`] has consumers and requests, [`mod@file`] files.
+//! - [`hook`] receives webhooks; [`forward`] sends them, in a [`mod@format`], to a [`receiver`];
+//! - [`work`] has consumers and requests, [`mod@file`] files, and [`metrics`] the state for operators.
 
+mod browser;
 pub mod config;
 mod file;
+mod format;
 mod forward;
 mod hook;
-mod post;
+mod metrics;
 mod problem;
 mod publish;
 mod read;
+mod receiver;
+mod reload;
 mod request;
 mod routes;
 mod secret;
@@ -24,12 +29,12 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use unibus_client::Unibus;
 use unibus_proto::files::data_dir;
 
@@ -41,21 +46,31 @@ use crate::rooms::room::Rooms;
 use crate::session::bus;
 use crate::stop::Stop;
 use crate::waits::Waits;
-use config::Config;
+use config::{Config, Loaded};
+use forward::Forwarders;
+use metrics::{Metrics, Probe};
 use request::Memory;
 
-/// Interval between checks whether the file has changed.
-const LOOK: Duration = Duration::from_secs(1);
 /// Time that forwarders have to finish when the gate ends. A post may take 15 s and must then be acknowledged, and the
 /// systemd unit kills the gate after 20 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// State that all requests share.
 pub struct Gate {
+    bus: Unibus,
     rooms: Rooms,
     memory: Memory,
     config: RwLock<Arc<Config>>,
+    /// The current certificate; `None` without TLS.
+    tls: RwLock<Option<TlsAcceptor>>,
+    /// Time limit of a request that the cluster cannot serve.
+    patience: Duration,
+    /// The gate listens on loopback.
+    is_local: bool,
+    metrics: Metrics,
+    probe: Probe,
     stop: Stop,
+    out: Output,
 }
 
 impl Gate {
@@ -63,11 +78,20 @@ impl Gate {
     fn config(&self) -> Arc<Config> {
         self.config.read().clone()
     }
+
+    /// Writes a line of the gate's log.
+    fn log(&self, text: impl AsRef<str>) {
+        let text = text.as_ref();
+        if self.out.json {
+            self.out.talk(json!({ "schema": "unibus.gate.v1.log", "message": text }).to_string());
+        } else {
+            self.out.talk(text);
+        }
+    }
 }
 
 /// Serves until the program should end.
 pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
-    let seen = changed_at(&path);
     let config = Config::load(&path)?;
     let tls = config.tls.as_ref().map(server::acceptor).transpose()?;
     // A request is answered within the gate's `patience`, not the `--timeout` of other commands.
@@ -82,28 +106,34 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let bus = bus(client)?;
     let keys = open_keys(&bus, out);
     let gate = Arc::new(Gate {
+        bus: bus.clone(),
         rooms: Rooms::new(bus, config.patience).remember(keys),
         memory: Memory::default(),
+        config: RwLock::new(Arc::new(config.clone())),
+        tls: RwLock::new(tls),
+        patience: config.patience,
+        is_local: address.ip().is_loopback(),
+        metrics: Metrics::new(),
+        probe: Probe::default(),
         stop: Stop::listen(),
-        config: RwLock::new(Arc::new(config)),
+        out,
     });
     out.either("gate", || json!({ "url": url }), || url.clone())?;
     if gate.config().token.is_empty() {
         out.hint("nobody has a token yet\nnext: unibusctl gate token NAME --publish FILTER --subscribe FILTER");
     }
-    let mut forwarders = JoinSet::new();
-    for forward in gate.config().forward.clone() {
-        forwarders.spawn(forward.run(gate.clone(), out));
-    }
-    let following = tokio::spawn(follow_file(gate.clone(), path, seen, out));
 
-    // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.
-    let drain = async {
-        gate.stop.wanted().await;
-        drop(tokio::time::timeout(DRAIN_TIMEOUT, async { while forwarders.join_next().await.is_some() {} }).await);
+    let forwarding = async {
+        let mut forwarders = Forwarders::default();
+        forwarders.update(&gate, &config.forward);
+        tokio::select! {
+            () = reload::follow(&gate, path, Loaded { config, failures: Vec::new() }, &mut forwarders) => {}
+            () = gate.stop.wanted() => {}
+        }
+        // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, forwarders.drain()).await);
     };
-    tokio::join!(server::serve(gate.clone(), listener, tls), drain);
-    following.abort();
+    tokio::join!(server::serve(gate.clone(), listener), forwarding);
     Ok(())
 }
 
@@ -123,34 +153,4 @@ fn open_keys(bus: &Unibus, out: Output) -> Option<Keys> {
             None
         }
     }
-}
-
-/// Applies the tokens and hooks of the file when it changes. A file with an error changes nothing.
-async fn follow_file(gate: Arc<Gate>, path: PathBuf, mut seen: Option<SystemTime>, out: Output) {
-    loop {
-        tokio::time::sleep(LOOK).await;
-        let changed = changed_at(&path);
-        if changed == seen {
-            continue;
-        }
-        seen = changed;
-        match Config::load(&path) {
-            Ok(config) => {
-                let (before, after) = (gate.config(), config.token.len());
-                let Config { token, hook, .. } = config;
-                let config = Config { token, hook, ..(*before).clone() };
-                *gate.config.write() = Arc::new(config);
-                out.hint(format!(
-                    "{} has changed: the gate has reloaded its access tokens ({after} in total) and webhooks; changes \
-                     to other settings take effect when you restart the gate",
-                    path.display()
-                ));
-            }
-            Err(failure) => out.talk(format!("{}\n  the previous configuration stays in effect", failure.to_text())),
-        }
-    }
-}
-
-fn changed_at(path: &PathBuf) -> Option<SystemTime> {
-    fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
 }

@@ -41,6 +41,21 @@ impl Problem {
         self
     }
 
+    /// The status of the answer.
+    pub fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    /// Replaces the status of the answer.
+    pub fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// The failed step, and the reason.
+    pub fn message(&self) -> &str {
+        &self.failure.message
+    }
+
     /// The body of the answer.
     pub fn to_json(&self) -> Value {
         let mut value = with_schema("error", self.failure.to_json());

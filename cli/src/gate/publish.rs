@@ -15,7 +15,7 @@ use unibus_proto::v1::Header;
 use super::Gate;
 use super::config::Verb;
 use super::problem::Problem;
-use super::request::{Options, subject};
+use super::request::{Options, subject, unquoted};
 use super::routes::{Answered, object};
 use crate::parse;
 use crate::rooms::writer::Published;
@@ -74,7 +74,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 
 fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(None) };
-    let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    let key = key.to_str().ok().map(unquoted).filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let problem = || {
         Problem::invalid(format!("the {KEY} header is invalid: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"))
     };

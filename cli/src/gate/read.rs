@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
-use futures::stream;
+use futures::{StreamExt, stream};
 use unibus_client::Start;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
@@ -37,7 +37,9 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const BEAT: Duration = Duration::from_secs(15);
 /// The type of an answer with events.
 const EVENTS: &str = "text/event-stream";
-const EVENTS_HEAD: [(HeaderName, &str); 2] = [(header::CONTENT_TYPE, EVENTS), (header::CACHE_CONTROL, "no-store")];
+/// Without the last header, nginx holds events back until its buffer is full.
+const EVENTS_HEAD: [(&str, &str); 3] =
+    [("content-type", EVENTS), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
 /// The header that names the last event that a reader has seen.
 const LAST_EVENT: &str = "last-event-id";
 
@@ -230,7 +232,7 @@ impl Reader {
 
     /// Checks that the token still allows it, as the token may have been withdrawn.
     fn check_token(&self) -> Result<(), Problem> {
-        let config = self.gate.config();
+        let config = self.gate.usable_config()?;
         let mut known = config.token.iter().filter(|token| token.sha256 == self.token.sha256);
         if known.any(|token| token.allows(Verb::Subscribe, &self.room.subject)) {
             return Ok(());
@@ -248,9 +250,12 @@ fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
 }
 
 fn events(reader: Reader) -> axum::response::Response {
+    // A reader that is disconnected before its first message resumes from this id.
+    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", reader.follower.position().saturating_sub(1)));
+    let start = stream::iter(start.map(|start| Ok(Bytes::from(start))));
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;
         Some((Ok::<_, Infallible>(event), reader))
     });
-    (EVENTS_HEAD, Body::from_stream(events)).into_response()
+    (EVENTS_HEAD, Body::from_stream(start.chain(events))).into_response()
 }

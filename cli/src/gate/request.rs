@@ -5,29 +5,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
 use super::Gate;
-use super::config::{Token, Verb};
+use super::config::{Config, Token, Verb};
 use super::problem::Problem;
 
 /// Longest time for receiving a body.
 const BODY_PATIENCE: Duration = Duration::from_secs(30);
 /// A body that arrives at this rate, half of 1 Mbit/s, is never late. A slower one would hold its memory for too long.
-const BODY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+pub const BODY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Longest wait of a body for memory that others use.
 const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
 /// Bodies that are in memory at a time, in KiB.
 const BODIES_KIB_MAX: usize = 64 << 10;
+/// Larger bodies than this have memory of their own, so that a few slow webhooks cannot hold up all other requests.
+const SMALL_BODY_BYTES_MAX: usize = 4 << 20;
+/// The memory of large bodies, in KiB: five of the largest webhooks.
+const LARGE_BODIES_KIB_MAX: usize = 128 << 10;
 
 impl Gate {
+    /// The configuration, unless its file has become unusable.
+    pub fn usable_config(&self) -> Result<Arc<Config>, Problem> {
+        let config = self.config();
+        if config.is_unusable { Err(misconfigured("its configuration file")) } else { Ok(config) }
+    }
+
     /// The token of a request, if it allows the action.
     pub fn authorize(&self, headers: &HeaderMap, verb: Verb, room: &Subject) -> Result<Token, Problem> {
         let token = self.token(headers)?;
@@ -48,16 +62,51 @@ impl Gate {
             Problem::new(StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated, message)
                 .remedy("to create a token, run `unibusctl gate token NAME` on the gate's machine")
         };
+        let config = self.usable_config()?;
         let value = headers.get(header::AUTHORIZATION).ok_or_else(|| refused("no token"))?;
-        let (scheme, token) = value.to_str().ok().and_then(|value| value.split_once(' ')).unwrap_or_default();
-        if !scheme.eq_ignore_ascii_case("bearer") {
-            return Err(refused("another kind of authorization"));
-        }
-        let hash = sha256(token.trim().as_bytes());
-        let config = self.config();
+        let token = value.to_str().ok().and_then(credential).ok_or_else(|| refused("another kind of authorization"))?;
+        let hash = sha256(token.as_bytes());
         let known = config.token.iter().find(|token| token.sha256 == hash);
         known.cloned().ok_or_else(|| refused("a token that the gate does not know"))
     }
+}
+
+/// The refusal of a request that the gate cannot authenticate, because it cannot use `file`.
+pub fn misconfigured(file: &str) -> Problem {
+    let message = format!("the gate cannot use {file}, and refuses requests until that is repaired");
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message).remedy("read the gate's log")
+}
+
+/// The secret in an `Authorization` header: a bearer token, or the password of Basic authorization.
+pub fn credential(authorization: &str) -> Option<String> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(value.trim().to_owned());
+    }
+    let pair = BASE64.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    Some(std::str::from_utf8(&pair).ok()?.split_once(':')?.1.to_owned())
+}
+
+/// Turns the option `token` into an `Authorization` header, for callers that can set only a URL. A header that the
+/// request already has takes precedence.
+pub async fn move_token_to_header(mut request: Request) -> Request {
+    let pairs = || request.uri().query().unwrap_or_default().split('&');
+    let Some(token) = pairs().find_map(|pair| pair.strip_prefix("token=")) else { return request };
+    // A plus stays a plus here, as secrets in base64 have them.
+    let bearer: Vec<u8> = b"Bearer ".iter().copied().chain(percent_decode_str(token)).collect();
+    let others: Vec<_> = pairs().filter(|pair| !pair.starts_with("token=")).collect();
+    let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
+
+    if let (Ok(uri), Ok(bearer)) = (uri, HeaderValue::from_bytes(&bearer)) {
+        *request.uri_mut() = uri;
+        request.headers_mut().entry(header::AUTHORIZATION).or_insert(bearer);
+    }
+    request
+}
+
+/// The value of an `Idempotency-Key` header. Its specification puts it in quotes, and most programs do not.
+pub fn unquoted(key: &str) -> &str {
+    key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).filter(|key| !key.is_empty()).unwrap_or(key)
 }
 
 /// The query options of a request.
@@ -120,12 +169,14 @@ pub fn subject(text: &str) -> Result<Subject, Problem> {
 }
 
 /// Memory for the bodies of requests.
-#[derive(Clone)]
-pub struct Memory(Arc<Semaphore>);
+pub struct Memory {
+    small: Arc<Semaphore>,
+    large: Arc<Semaphore>,
+}
 
 impl Default for Memory {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(BODIES_KIB_MAX)))
+        Self { small: Arc::new(Semaphore::new(BODIES_KIB_MAX)), large: Arc::new(Semaphore::new(LARGE_BODIES_KIB_MAX)) }
     }
 }
 
@@ -137,6 +188,16 @@ pub struct Held {
 }
 
 impl Memory {
+    async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Problem> {
+        let pool = if bytes > SMALL_BODY_BYTES_MAX { &self.large } else { &self.small };
+        let kib = (bytes >> 10) as u32 + 1;
+        let memory = tokio::time::timeout(MEMORY_PATIENCE, pool.clone().acquire_many_owned(kib)).await;
+        memory.ok().and_then(Result::ok).ok_or_else(|| {
+            let message = "the gate is buffering too many other requests; nothing was stored";
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
+        })
+    }
+
     /// Reads a body of at most `bytes_max` bytes.
     pub async fn read(&self, headers: &HeaderMap, mut body: Body, bytes_max: usize) -> Result<Held, Problem> {
         let too_large = |found: String| {
@@ -147,13 +208,9 @@ impl Memory {
         if let Some(told) = told.filter(|told| *told > bytes_max) {
             return Err(too_large(format!("{told} bytes")));
         }
-        // A body without a stated length may reach the limit.
-        let kib = (told.unwrap_or(bytes_max) >> 10) as u32 + 1;
-        let memory = tokio::time::timeout(MEMORY_PATIENCE, self.0.clone().acquire_many_owned(kib)).await;
-        let Ok(Ok(memory)) = memory else {
-            let message = "the gate is buffering too many other requests; nothing was read";
-            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message));
-        };
+        // A body without a stated length is usually small, and reserves its limit only when it turns out not to be.
+        let mut reserved = told.unwrap_or(bytes_max.min(BODY_BYTES_MAX));
+        let mut memory = self.reserve(reserved).await?;
         let begun = tokio::time::Instant::now();
         let mut bytes = BytesMut::with_capacity(told.unwrap_or(0));
         loop {
@@ -169,6 +226,10 @@ impl Memory {
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large("more".into()));
+            }
+            if bytes.len() + data.len() > reserved {
+                reserved = bytes_max;
+                memory = self.reserve(reserved).await?;
             }
             bytes.extend_from_slice(&data);
         }
@@ -197,6 +258,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_token_comes_as_bearer_as_password_or_as_option() {
+        assert_eq!(credential("bearer  a:b ").as_deref(), Some("a:b"));
+        assert_eq!(credential(&format!("Basic {}", BASE64.encode("drone:a:b"))).as_deref(), Some("a:b"));
+        assert_eq!(credential(&format!("Digest {}", BASE64.encode("drone:a"))), None);
+
+        let request = Request::builder().uri("/rooms/a?last=1&token=a+b%3D&wait=1s").body(Body::empty()).unwrap();
+        let request = move_token_to_header(request).await;
+        assert_eq!(request.uri(), "/rooms/a?last=1&wait=1s");
+        assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer a+b=");
+    }
+
+    #[tokio::test]
     async fn a_body_is_refused_by_its_length_and_by_its_bytes() {
         let (memory, mut headers) = (Memory::default(), HeaderMap::new());
         let read = memory.read(&headers, Body::from("12345"), 5).await;
@@ -205,6 +278,6 @@ mod tests {
         assert!(problem.to_json()["message"].as_str().unwrap().contains("but the limit is 5 bytes"));
         headers.insert(header::CONTENT_LENGTH, 6.into());
         assert!(memory.read(&headers, Body::from("1"), 5).await.is_err());
-        assert_eq!(memory.0.available_permits(), BODIES_KIB_MAX);
+        assert_eq!(memory.small.available_permits(), BODIES_KIB_MAX);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post, put};
 use serde_json::Value;
@@ -13,7 +13,7 @@ use unibus_client::in_trace;
 use unibus_proto::code::ErrorCode;
 
 use super::problem::Problem;
-use super::{Gate, file, hook, publish, read, work};
+use super::{Gate, browser, file, hook, metrics, publish, read, request, work};
 use crate::output::with_schema;
 
 /// The answer to a request.
@@ -23,9 +23,12 @@ pub type Answered = Result<Response, Problem>;
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The paths and their handlers.
-fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 9] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 12] {
     [
         ("/livez", get(|| async { "ok\n" })),
+        ("/readyz", get(metrics::ready)),
+        ("/healthz", get(metrics::ready)),
+        ("/metrics", get(metrics::metrics)),
         ("/openapi.json", get(|| async { json(OPENAPI) })),
         ("/rooms/{subject}", get(read::read).post(publish::publish)),
         ("/rooms/{subject}/ask", post(work::ask)),
@@ -40,7 +43,14 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 9] {
 /// Serves the paths.
 pub fn router(gate: Arc<Gate>) -> Router {
     let router = routes().into_iter().fold(Router::new(), |router, (path, does)| router.route(path, does));
-    router.fallback(unknown).method_not_allowed_fallback(wrong_method).layer(from_fn(traced)).with_state(gate)
+    router
+        .fallback(unknown)
+        .method_not_allowed_fallback(wrong_method)
+        .layer(map_request(request::move_token_to_header))
+        .layer(from_fn(traced))
+        .layer(from_fn_with_state(gate.clone(), browser::cors))
+        .layer(from_fn_with_state(gate.clone(), metrics::counted))
+        .with_state(gate)
 }
 
 /// Answers a request as part of the trace that it names.

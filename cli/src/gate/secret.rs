@@ -18,8 +18,8 @@ use crate::exit::{Failure, Result};
 /// Prefix of a Standard Webhooks secret, followed by its bytes in base64.
 const STANDARD: &str = "whsec_";
 
-/// A secret.
-#[derive(Clone, Default)]
+/// A secret. `==` notices a changed file; compare the text of a request with [`is`](Self::is).
+#[derive(Clone, Default, PartialEq)]
 pub struct Secret(Arc<Zeroizing<Vec<u8>>>);
 
 impl fmt::Debug for Secret {
@@ -48,12 +48,17 @@ impl Secret {
         let line = line.trim();
         if line.len() < 8 {
             return Err(failed("found fewer than 8 characters".into()).remedy(format!(
-                "generate a new secret with `(umask 077; openssl rand -hex 32 > {})`, then configure the same secret \
-                 in the service at the other end of the webhook",
+                "generate a new secret with `(umask 077; echo whsec_$(openssl rand -base64 32) > {})`, then configure \
+                 the same secret in the service at the other end of the webhook",
                 path.display()
             )));
         }
         Ok(line.into())
+    }
+
+    /// The secret itself.
+    pub fn expose(&self) -> &[u8] {
+        &self.0
     }
 
     /// HMAC-SHA-256 over bytes.

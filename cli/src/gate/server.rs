@@ -7,12 +7,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::StatusCode;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
+use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -21,7 +22,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::Gate;
-use super::config::{self, Tls};
+use super::config::Tls;
 use super::routes;
 use crate::exit::{Failure, Result};
 
@@ -43,24 +44,19 @@ const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnec
 /// TLS with the certificate of the gate's file.
 pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
     let failed = |path: &std::path::Path, error: &dyn std::fmt::Display| {
-        Failure::local(format!("tls: {}: {error}, expected PEM", path.display()))
+        Failure::local(format!("tls: {}: {error}, expected a certificate and its key in PEM", path.display()))
     };
-    let pem = |path| config::pem(path).map_err(|error| failed(path, &error));
-    let certificates = pem(&tls.certificate)?;
-    let certificates =
-        CertificateDer::pem_slice_iter(certificates.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
-    let certificates = certificates.map_err(|error| failed(&tls.certificate, &error))?;
-    let key = PrivateKeyDer::from_pem_slice(pem(&tls.key)?.as_bytes()).map_err(|error| failed(&tls.key, &error))?;
+    let key = PrivateKeyDer::from_pem_slice(tls.key_pem.expose()).map_err(|error| failed(&tls.key, &error))?;
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key));
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(tls.chain.clone(), key));
     let mut config = config.map_err(|error| failed(&tls.certificate, &error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 /// Serves connections until the gate should end.
-pub async fn serve(gate: Arc<Gate>, listener: TcpListener, tls: Option<TlsAcceptor>) {
+pub async fn serve(gate: Arc<Gate>, listener: TcpListener) {
     let (router, mut served) = (routes::router(gate.clone()), JoinSet::new());
     let free = Arc::new(Semaphore::new(gate.config().connections_max));
     loop {
@@ -74,13 +70,18 @@ pub async fn serve(gate: Arc<Gate>, listener: TcpListener, tls: Option<TlsAccept
             continue;
         };
         let Ok(place) = free.clone().try_acquire_owned() else {
+            gate.metrics.count_request(StatusCode::SERVICE_UNAVAILABLE);
             // It fits into the empty buffer of the socket.
             drop(timeout(PAUSE, stream.write_all(FULL.as_bytes())).await);
             continue;
         };
-        let (gate, router, tls) = (gate.clone(), router.clone(), tls.clone());
+        let tls = gate.tls.read().clone();
+        let gate = gate.clone();
+        let router = router.clone();
         served.spawn(async move {
+            gate.metrics.connections.inc();
             connection(&gate, router, stream, tls).await;
+            gate.metrics.connections.dec();
             drop(place);
         });
     }

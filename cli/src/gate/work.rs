@@ -122,8 +122,12 @@ fn describe_job(job: &Job) -> Value {
 #[serde(default, deny_unknown_fields)]
 struct Settled {
     done: Vec<u64>,
-    failed: Vec<u64>,
+    retry: Vec<u64>,
+    dead: Vec<u64>,
+    /// The deprecated name of `retry`.
     later: Vec<u64>,
+    /// The deprecated name of `dead`.
+    failed: Vec<u64>,
     /// The timeline of the fetch.
     timeline: Option<String>,
 }
@@ -140,15 +144,17 @@ pub async fn settle(
     let wrong = |error| {
         Problem::invalid(format!(
             "the request body is invalid: {error}; expected a JSON object with lists of sequence numbers, such as \
-             {{\"done\": [12], \"failed\": [], \"later\": []}}"
+             {{\"done\": [12], \"retry\": [], \"dead\": []}}"
         ))
     };
     let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
-    let count = settled.done.len() + settled.failed.len() + settled.later.len();
+    let Settled { done, retry, dead, later, failed, timeline: fetched_in } = settled;
+    let retry = [retry, later].concat();
+    let dead = [dead, failed].concat();
+    let count = done.len() + retry.len() + dead.len();
     if count == 0 || count > UNACKED_MAX as usize {
         return Err(Problem::invalid(format!("found {count} sequences, expected 1 to {UNACKED_MAX}")));
     }
-    let Settled { done, failed, later, timeline: fetched_in } = settled;
     let mut room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
     if let Some(fetched_in) = fetched_in.filter(|fetched_in| *fetched_in != timeline(&room)) {
@@ -164,7 +170,7 @@ pub async fn settle(
         }
     }
     let jobs = jobs(&room, name)?;
-    for (list, outcome) in [(done, JobOutcome::Done), (failed, JobOutcome::DeadLetter), (later, JobOutcome::Retry)] {
+    for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, JobOutcome::Retry)] {
         jobs.settle_sequences(list.into_iter().map(Sequence).collect(), outcome).await.during(&step)?;
     }
     Ok(object("settled", json!({ "count": count })))

@@ -4,17 +4,20 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Child;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::node::{Node, PATIENCE, errors_of};
+use crate::node::{Node, PATIENCE, errors_of, until};
 
 /// A gate on a free port, with a token that allows everything.
 pub struct Gate {
     process: Child,
     pub address: String,
     pub token: String,
+    log: Arc<Mutex<String>>,
 }
 
 impl Gate {
@@ -22,15 +25,34 @@ impl Gate {
     pub fn start(node: &Node, more: &str) -> Self {
         fs::write(node.path().join("gate.toml"), format!("listen = \"127.0.0.1:0\"\n{more}\n")).unwrap();
         let token = node.ok("gate token all --publish '>' --subscribe '>'").trim().to_owned();
-        let (process, address) = launch(node);
-        Self { process, address, token }
+        let log = Arc::default();
+        let (process, address) = launch(node, &log);
+        Self { process, address, token, log }
+    }
+
+    /// Waits until the gate has logged a text.
+    pub fn logs(&self, text: &str) {
+        until(text, || self.log.lock().contains(text).then_some(()));
+    }
+
+    /// Waits until the metrics have a line.
+    pub fn reports(&self, line: &str) {
+        until(line, || self.get("/metrics").body.lines().any(|found| found == line).then_some(()));
     }
 
     /// Kills the gate, like a power failure, and starts it again.
     pub fn kill_and_restart(&mut self, node: &Node) {
+        self.kill();
+        self.restart(node);
+    }
+
+    pub fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
-        (self.process, self.address) = launch(node);
+    }
+
+    pub fn restart(&mut self, node: &Node) {
+        (self.process, self.address) = launch(node, &self.log);
     }
 
     /// Memory use of the process, in MiB.
@@ -67,12 +89,18 @@ impl Gate {
     }
 }
 
-fn launch(node: &Node) -> (Child, String) {
+fn launch(node: &Node, log: &Arc<Mutex<String>>) -> (Child, String) {
     let mut process = node.spawn(&["gate", "--config", "gate.toml"]);
     let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let mut errors = errors_of(&mut process);
-    std::thread::spawn(move || std::io::copy(&mut errors, &mut std::io::stderr()));
+    let errors = errors_of(&mut process);
+    let log = log.clone();
+    std::thread::spawn(move || {
+        for line in errors.lines().map_while(Result::ok) {
+            eprintln!("{line}");
+            *log.lock() += &format!("{line}\n");
+        }
+    });
     let address = line.trim().strip_prefix("http://").unwrap_or_else(|| panic!("{line}")).to_owned();
     (process, address)
 }

@@ -1,8 +1,10 @@
 //! Tests of `unibusctl gate` at a real node, with requests as curl sends them.
 
 mod agents;
+mod forwards;
 mod hooks;
 mod http;
+mod operation;
 #[allow(dead_code, reason = "shared with the other tests of real programs")]
 mod rooms;
 mod work;

@@ -20,7 +20,7 @@ fn messages_go_in_and_come_out() {
         let path = format!("/rooms/{room}");
         let keyed = |body: &str| gate.send("POST", &path, &[("idempotency-key", "a 1")], body.as_bytes());
         let first = keyed("one").json(200);
-        let again = keyed("one").json(200);
+        let again = gate.send("POST", &path, &[("idempotency-key", "\"a 1\"")], b"one").json(200);
         assert_eq!((&first["duplicate"], &again["duplicate"]), (&false.into(), &true.into()), "{room}");
         assert_eq!(first["sequence"], again["sequence"], "{room}");
         gate.send("POST", &path, &[("message-trace-id", "7f3a")], b"\xff\n").json(200);
@@ -96,6 +96,10 @@ fn readers_wait_follow_and_go_on_after_a_break() {
     let mut events = gate.events("/rooms/ops.log", &format!("last-event-id: {id}\r\n"));
     let seen = read_until(&mut events, "\"three\"");
     assert!(!seen.contains("\"two\""), "{seen}");
+
+    // A stream names its start before its first message.
+    let start = read_until(&mut gate.events("/rooms/ops.log", ""), "id: ");
+    assert!(start.contains("x-accel-buffering: no") && start.ends_with("id: 3\n"), "{start}");
 
     let mut live = gate.events("/rooms/live.cpu", "");
     read_until(&mut live, "text/event-stream");

@@ -26,6 +26,10 @@ fn workers_questions_and_files() {
     gate.post(&format!("{workers}/settle"), &settled).json(200);
     let again = gate.post(&format!("{workers}/fetch?count=3&wait=30s"), "").json(200);
     assert_eq!((&again["messages"][0]["text"], again["messages"].as_array().map(Vec::len)), (&"two".into(), Some(1)));
+    gate.post(&format!("{workers}/settle"), &format!("{{\"retry\":[{}]}}", places[1])).json(200);
+    assert_eq!(gate.post(&format!("{workers}/fetch?wait=30s"), "").json(200)["messages"][0]["deliveries"], 3);
+    gate.post(&format!("{workers}/settle"), &format!("{{\"dead\":[{}]}}", places[1])).json(200);
+    assert!(node.ok("consumer list ops.jobs --json").contains("\"dead\":2"));
     assert_eq!(gate.post(&format!("{workers}/settle"), "{\"dnoe\":[1]}").code(400), "INVALID");
     assert_eq!(gate.post("/rooms/ops.jobs/consumers/nobody/fetch", "").code(404), "CONSUMER_NOT_FOUND");
 
@@ -39,7 +43,11 @@ fn workers_questions_and_files() {
     let stored = gate.send("PUT", "/rooms/ops.jobs/files/numbers.txt", &[], body.as_bytes()).json(200);
     let file = gate.get(&format!("/rooms/ops.jobs/files/{}", stored["sequence"]));
     assert!(file.head.contains("filename*=utf-8''numbers%2etxt") && file.head.contains("nosniff"), "{}", file.head);
-    assert_eq!(unchunked(&file.body), body);
+    assert!(file.head.contains("content-length: 1000000"), "{}", file.head);
+    assert_eq!(file.body, body);
+    for sequence in [0, 1, stored["sequence"].as_u64().unwrap() + 1] {
+        gate.get(&format!("/rooms/ops.jobs/files/{sequence}")).code(404);
+    }
     assert_eq!(gate.send("PUT", "/rooms/ops.jobs/files/..%2fx", &[], b"x").code(400), "INVALID");
     let paths = gate.get("/openapi.json").json(200)["paths"].as_object().unwrap().len();
     assert!(paths > 5);
@@ -88,16 +96,6 @@ fn a_late_result_does_not_settle_the_job_of_a_new_room() {
     assert_eq!(gate.post(&format!("{consumer}/settle"), &late).code(410), "ROOM_CLOSED");
     assert!(node.ok("explain ops.jobs 1 --consumer w").starts_with("held"));
     gate.post(&format!("{consumer}/settle"), &current).json(200);
-}
-
-fn unchunked(body: &str) -> String {
-    let (mut text, mut rest) = (String::new(), body);
-    while let Some((length, more)) = rest.split_once("\r\n") {
-        let length = usize::from_str_radix(length, 16).unwrap();
-        text += &more[..length];
-        rest = more[length..].trim_start_matches("\r\n");
-    }
-    text
 }
 
 #[test]

@@ -57,6 +57,11 @@ async fn remove(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out
     let is_done = for_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
     let is_done = is_done.during(format!("remove consumer {name} of {rooms}"))?;
     if !is_done {
+        // A forward of the gate has a filter without a wildcard, which would give the consumer to a later room.
+        let is_exact = |found: &FilterConsumer| found.name == name.as_str() && found.filter == rooms.as_str();
+        if over_filters(client, rooms).await?.iter().any(is_exact) {
+            client.remove_filter_consumer(rooms, name).await.during(format!("remove consumer {name} of {rooms}"))?;
+        }
         for subject in &subjects {
             client.remove_consumer(subject, name).await.during(format!("remove consumer {name} of {subject}"))?;
         }

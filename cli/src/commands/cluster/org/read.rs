@@ -33,6 +33,10 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
 
     let mut consumers = BTreeMap::<_, BTreeMap<_, _>>::new();
     for found in client.filter_consumers().await.during("list the consumers over filters")? {
+        // The filter of a gate's forward has no wildcard, and its consumer is listed with the room.
+        if found.name.starts_with("gate-") && !found.filter.contains(['*', '>']) {
+            continue;
+        }
         consumers.entry(found.filter.clone()).or_default().insert(found.name.clone(), (&found).into());
     }
     let mut org = Org { users: Some(users), grants: Some(grants), consumers: Some(consumers), rooms: None };

@@ -1,0 +1,130 @@
+//! The gate's state for its operators: `/metrics` and `/readyz`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use unibus_proto::code::ErrorCode;
+
+use super::Gate;
+use super::problem::Problem;
+use super::routes::Answered;
+
+const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// Time for which a probe of the cluster is trusted. Anybody may ask for `/readyz`, and must not load the cluster.
+const PROBE_LIFETIME: Duration = Duration::from_secs(1);
+/// Time limit of a probe: several round trips to distant nodes, and less than load balancers wait.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Labels<const N: usize> = [(&'static str, String); N];
+
+/// The counters of a gate. Labels come from its configuration, never from requests.
+pub struct Metrics {
+    registry: Registry,
+    requests: Family<[(&'static str, u16); 1], Counter>,
+    deliveries: Family<Labels<2>, Counter>,
+    posts: Family<Labels<2>, Counter>,
+    paused: Family<Labels<1>, Gauge>,
+    /// Open HTTP connections.
+    pub connections: Gauge,
+    /// Files of the configuration that cannot be used.
+    pub config_errors: Gauge,
+}
+
+impl Metrics {
+    /// Registers all metrics.
+    pub fn new() -> Self {
+        let mut metrics = Self {
+            registry: Registry::with_prefix("unibus_gate"),
+            requests: Family::default(),
+            deliveries: Family::default(),
+            posts: Family::default(),
+            paused: Family::default(),
+            connections: Gauge::default(),
+            config_errors: Gauge::default(),
+        };
+        let registry = &mut metrics.registry;
+        registry.register("requests", "HTTP requests by the status of their answer", metrics.requests.clone());
+        registry.register("hook_deliveries", "Incoming webhooks by hook and outcome", metrics.deliveries.clone());
+        registry.register("forward_posts", "Outgoing webhooks by forward and outcome", metrics.posts.clone());
+        registry.register("forward_paused", "1 while a forward cannot deliver", metrics.paused.clone());
+        registry.register("connections", "Open HTTP connections", metrics.connections.clone());
+        registry.register("config_errors", "Configuration files that cannot be used", metrics.config_errors.clone());
+        metrics
+    }
+
+    /// Counts an answer.
+    pub fn count_request(&self, status: StatusCode) {
+        self.requests.get_or_create(&[("status", status.as_u16())]).inc();
+    }
+
+    /// Counts an incoming webhook. The name of an unknown hook is empty.
+    pub fn count_delivery(&self, hook: &str, outcome: &str) {
+        self.deliveries.get_or_create(&[("hook", label(hook)), ("outcome", outcome.into())]).inc();
+    }
+
+    /// Counts an outgoing webhook.
+    pub fn count_post(&self, forward: &str, outcome: &str) {
+        self.posts.get_or_create(&[("forward", forward.into()), ("outcome", outcome.into())]).inc();
+    }
+
+    /// Records whether a forward waits for its receiver or its room.
+    pub fn note_paused(&self, forward: &str, is_paused: bool) {
+        self.paused.get_or_create(&[("forward", forward.into())]).set(is_paused.into());
+    }
+
+    /// Ends the series of a removed forward, on which an alert would otherwise keep firing.
+    pub fn forget_forward(&self, forward: &str) {
+        self.paused.remove(&[("forward", forward.into())]);
+    }
+}
+
+/// The name of a hook may be any text, and the encoder escapes nothing.
+fn label(name: &str) -> String {
+    name.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "_")
+}
+
+/// Counts the answer to a request.
+pub async fn counted(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+    let response = next.run(request).await;
+    gate.metrics.count_request(response.status());
+    response
+}
+
+/// Renders the metrics. They name hooks and forwards, so a gate that other hosts reach asks for a token.
+pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> Answered {
+    if !gate.is_local {
+        gate.token(&headers)?;
+    }
+    let mut text = String::new();
+    encode(&mut text, &gate.metrics.registry).expect("a string takes any text");
+    Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response())
+}
+
+/// The time and the result of the last probe of the cluster.
+#[derive(Default)]
+pub struct Probe(tokio::sync::Mutex<Option<(Instant, bool)>>);
+
+/// Succeeds if the gate can serve requests: it has a configuration, and every shard of the cluster has a quorum.
+pub async fn ready(State(gate): State<Arc<Gate>>) -> Answered {
+    gate.usable_config()?;
+    let mut last = gate.probe.0.lock().await;
+    if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_LIFETIME) {
+        let listed = tokio::time::timeout(PROBE_TIMEOUT, gate.bus.list_rooms_page(None, 1, "")).await;
+        *last = Some((Instant::now(), matches!(listed, Ok(Ok(_)))));
+    }
+    if last.is_some_and(|(_, is_ready)| is_ready) {
+        return Ok("ok\n".into_response());
+    }
+    let message = "the gate is not ready: the cluster does not answer it, or refuses its user";
+    let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unreachable, message);
+    Err(problem.remedy("run `unibusctl whoami` and `unibusctl status` with the gate's profile"))
+}

@@ -1,0 +1,88 @@
+//! Applies changes of the gate's file, and of the files that it names, while the gate runs.
+//!
+//! A file that cannot be used may have been edited to withdraw a token or a secret, so its earlier content grants no
+//! access any more.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::config::{Config, Loaded};
+use super::forward::Forwarders;
+use super::{Gate, server};
+use crate::exit::{Failure, Result};
+use crate::output::count;
+
+/// Interval at which the files are read. Their times would not show a new owner, mode or target of a link.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a change must stay the same, so that a half-written file is not applied.
+const SETTLE: Duration = Duration::from_millis(200);
+
+/// Follows the files, which had the content `first` when the gate started. Never returns.
+pub async fn follow(gate: &Arc<Gate>, path: PathBuf, first: Loaded, forwarders: &mut Forwarders) {
+    let started = first.config.clone();
+    let mut applied = Ok(first);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let mut found = read(&path).await;
+        if found == applied {
+            continue;
+        }
+        tokio::time::sleep(SETTLE).await;
+        // A file that keeps changing must not put off a withdrawal, so the second reading counts in any case.
+        found = read(&path).await;
+        if found == applied {
+            continue;
+        }
+
+        match &found {
+            Ok(loaded) => {
+                apply(gate, &path, loaded, &started);
+                forwarders.update(gate, &loaded.config.forward);
+            }
+            Err(failure) => refuse_all(gate, failure),
+        }
+        applied = found;
+    }
+}
+
+async fn read(path: &Path) -> Result<Loaded> {
+    let path = path.to_owned();
+    let read = tokio::task::spawn_blocking(move || Config::read(&path)).await;
+    read.unwrap_or_else(|error| Err(Failure::local(format!("read the configuration: {error}"))))
+}
+
+fn apply(gate: &Gate, path: &Path, Loaded { config, failures }: &Loaded, started: &Config) {
+    let mut errors: Vec<_> = failures.iter().map(Failure::to_text).collect();
+    // A certificate grants no access, and the earlier one is better than none.
+    if let Some(tls) = config.tls.as_ref().filter(|tls| started.tls.is_some() && tls.is_read()) {
+        match server::acceptor(tls) {
+            Ok(acceptor) => *gate.tls.write() = Some(acceptor),
+            Err(failure) => errors.push(failure.to_text()),
+        }
+    }
+    *gate.config.write() = Arc::new(config.clone());
+    gate.metrics.config_errors.set(errors.len() as i64);
+
+    gate.log(format!(
+        "{} was reloaded: {}, {}, {}",
+        path.display(),
+        count(config.token.len() as u64, "token"),
+        count(config.hook.len() as u64, "hook"),
+        count(config.forward.len() as u64, "forward")
+    ));
+    for error in errors {
+        gate.log(error);
+    }
+    let fixed = |config: &Config| (config.listen, config.patience, config.connections_max, config.tls.is_some());
+    if fixed(config) != fixed(started) {
+        gate.log("restart the gate to apply `listen`, `patience`, `connections_max`, or an added or removed [tls]");
+    }
+}
+
+fn refuse_all(gate: &Gate, failure: &Failure) {
+    let config = Config { token: Vec::new(), is_unusable: true, ..(*gate.config()).clone() };
+    *gate.config.write() = Arc::new(config);
+    gate.metrics.config_errors.set(1);
+    gate.log(format!("{}\n  all tokens and hooks are refused until the file is repaired", failure.to_text()));
+}

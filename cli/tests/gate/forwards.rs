@@ -1,0 +1,207 @@
+//! Tests of outgoing webhooks.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::Value;
+
+use crate::gate::hooks::{secret, sign};
+use crate::gate::http::Gate;
+use crate::node::{Node, PATIENCE, until};
+
+/// A request that a receiver has got.
+struct Post {
+    at: Instant,
+    head: String,
+    body: String,
+}
+
+impl Post {
+    fn header(&self, name: &str) -> &str {
+        let value = self.head.lines().find_map(|line| line.strip_prefix(&format!("{name}: ")));
+        value.unwrap_or_else(|| panic!("{name}: {}", self.head))
+    }
+}
+
+/// A server that answers posts as it is told, and then with 200.
+struct Receiver {
+    address: String,
+    posts: mpsc::Receiver<Post>,
+}
+
+impl Receiver {
+    /// Each answer is a status line, which headers may follow.
+    fn start(answers: &'static [&str]) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (sender, posts) = mpsc::channel();
+        std::thread::spawn(move || {
+            for (number, stream) in listener.incoming().enumerate() {
+                let mut stream = BufReader::new(stream.unwrap());
+                let mut post = Post { at: Instant::now(), head: String::new(), body: String::new() };
+                while !post.head.ends_with("\r\n\r\n") {
+                    assert!(stream.read_line(&mut post.head).unwrap() > 0);
+                }
+                let length = post.header("content-length").parse().unwrap();
+                stream.by_ref().take(length).read_to_string(&mut post.body).unwrap();
+
+                let answer = answers.get(number).unwrap_or(&"200 OK");
+                let answer = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                stream.get_mut().write_all(answer.as_bytes()).unwrap();
+                if sender.send(post).is_err() {
+                    return;
+                }
+            }
+        });
+        Self { address, posts }
+    }
+
+    fn next(&self) -> Post {
+        self.posts.recv_timeout(PATIENCE).unwrap()
+    }
+
+    fn bodies<const N: usize>(&self) -> [String; N] {
+        std::array::from_fn(|_| self.next().body)
+    }
+
+    /// A forward from `ops.alerts` to this receiver.
+    fn forward(&self, format: &str) -> String {
+        let url = format!("http://{}/chat", self.address);
+        format!("[[forward]]\nname = 'a'\nroom = 'ops.alerts'\nurl = '{url}'\nformat = '{format}'\n")
+    }
+}
+
+/// Starts a gate, and waits for the consumer of its forward.
+fn forwarding(node: &Node, forward: &str) -> Gate {
+    let gate = Gate::start(node, forward);
+    gate.reports(r#"unibus_gate_forward_paused{forward="a"} 0"#);
+    gate
+}
+
+fn node_with_room() -> Node {
+    let node = Node::start();
+    node.ok("room create ops.alerts");
+    node
+}
+
+fn consumer(node: &Node) -> Value {
+    serde_json::from_str::<Value>(&node.ok("consumer list ops.alerts --json")).unwrap()["consumers"][0].clone()
+}
+
+#[test]
+fn a_post_is_signed_and_has_the_credentials_and_headers_of_its_forward() {
+    let node = node_with_room();
+    secret(&node);
+    let receiver = Receiver::start(&["500 x"]);
+    let forward = receiver.forward("chat").replace("http://", "http://bot:p%40ss@").replace("/chat", "?key=1");
+    let gate = forwarding(&node, &format!("{forward}secret_file = 'hook.secret'\nheaders = {{ X-Title = 'ops' }}"));
+
+    gate.post("/rooms/ops.alerts", "disk <!channel>").json(200);
+
+    let [first, post] = [receiver.next(), receiver.next()];
+    assert_eq!(first.header("webhook-id"), post.header("webhook-id"), "the same message again");
+    assert!(post.head.starts_with("POST /?key=1 HTTP/1.1\r\n"), "{}", post.head);
+    assert_eq!((post.header("host"), post.header("x-title")), (&*receiver.address, "ops"));
+    assert_eq!(post.header("authorization"), format!("Basic {}", BASE64.encode("bot:p@ss")));
+    assert_eq!(post.body, r#"{"text":"disk &lt;!channel&gt;"}"#);
+    let signed = format!("{}.{}.{}", post.header("webhook-id"), post.header("webhook-timestamp"), post.body);
+    assert_eq!(post.header("webhook-signature"), format!("v1,{}", BASE64.encode(sign(signed.as_bytes()))));
+    until("it is done", || (consumer(&node)["unacked"] == 0).then_some(()));
+}
+
+#[test]
+fn a_failing_receiver_pauses_the_whole_forward() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["503 x", "429 x\r\nretry-after: 2", "302 x\r\nlocation: /other"]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+
+    gate.post("/rooms/ops.alerts?lines", "FIRING\nRESOLVED").json(200);
+
+    let posts = [(); 5].map(|()| receiver.next());
+    assert_eq!(posts.each_ref().map(|post| &*post.body), ["FIRING", "FIRING", "FIRING", "FIRING", "RESOLVED"]);
+    assert!(posts[2].at - posts[1].at >= Duration::from_secs(2));
+    assert!(posts[3].head.starts_with("POST /chat "), "no redirect is followed");
+    gate.reports(r#"unibus_gate_forward_posts_total{forward="a",outcome="failed"} 3"#);
+}
+
+#[test]
+fn the_successor_of_a_killed_gate_keeps_the_order() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["429 x\r\nretry-after: 600"]);
+    let mut gate = forwarding(&node, &receiver.forward("body"));
+    gate.post("/rooms/ops.alerts", "one").json(200);
+    assert_eq!(receiver.next().body, "one");
+    gate.post("/rooms/ops.alerts?lines", "two\nthree").json(200);
+
+    gate.kill_and_restart(&node);
+
+    assert_eq!(receiver.bodies(), ["one", "two", "three"]);
+}
+
+#[test]
+fn a_rejected_message_is_a_dead_letter_and_a_gone_receiver_gets_no_more() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["400 x", "410 x"]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+    gate.post("/rooms/ops.alerts?lines", "bad\none\ntwo").json(200);
+    assert_eq!(receiver.bodies(), ["bad", "one"]);
+    gate.logs("410 Gone");
+    gate.reports(r#"unibus_gate_forward_paused{forward="a"} 1"#);
+    assert_eq!(consumer(&node)["dead"], 1);
+
+    let other = Receiver::start(&[]);
+    let file = node.path().join("gate.toml");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, text.replace(&receiver.address, &other.address)).unwrap();
+
+    assert_eq!(other.bodies(), ["one", "two"]);
+    node.ok("consumer dead retry ops.alerts gate-a");
+    assert_eq!(other.bodies(), ["bad"]);
+    assert!(receiver.posts.try_recv().is_err());
+}
+
+#[test]
+fn a_file_is_posted_by_name_and_size() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&[]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+
+    gate.send("PUT", "/rooms/ops.alerts/files/report.txt", &[], b"the report").json(200);
+    gate.post("/rooms/ops.alerts", "after").json(200);
+
+    assert_eq!(receiver.bodies(), [r#"{"file":{"name":"report.txt","size":10}}"#, "after"]);
+}
+
+#[test]
+fn a_room_that_is_created_again_is_posted_from_its_first_message_with_other_ids() {
+    let node = node_with_room();
+    // A cluster knows consumers over filters once it can remove rooms.
+    node.ok("room create ops.old");
+    until("rooms can be removed", || (node.shell("u room remove ops.old --yes").code == Some(0)).then_some(()));
+    let receiver = Receiver::start(&[]);
+    let mut gate = forwarding(&node, &receiver.forward("body"));
+    let replace_room = |text: &str| {
+        node.ok(&format!("room remove ops.alerts --yes && u room create ops.alerts && u pub ops.alerts {text}"))
+    };
+    node.ok("pub ops.alerts old");
+    let old = receiver.next();
+
+    replace_room("running");
+    let new = receiver.next();
+    assert_eq!(new.body, "running");
+    assert_ne!(new.header("webhook-id"), old.header("webhook-id"));
+
+    gate.kill();
+    replace_room("stopped");
+    gate.restart(&node);
+    assert_eq!(receiver.next().body, "stopped");
+
+    gate.kill();
+    node.ok("consumer remove ops.alerts gate-a");
+    replace_room("removed");
+    assert_eq!(consumer(&node), Value::Null, "a removed consumer does not come back");
+}
