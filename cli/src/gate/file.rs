@@ -87,6 +87,7 @@ pub async fn get(
     let found = match room.bus.read_one(place.subject.as_str(), sequence).await {
         Ok(Entry::Message(found)) => found,
         Ok(_) => return Err(none()),
+        Err(error) if error.code == ErrorCode::OutOfRange => return Err(none()),
         Err(error) => return Err(error).during(&step).map_err(Problem::from),
     };
     let message = found.into_message().during(&step)?;

@@ -91,14 +91,17 @@ pub fn credential(authorization: &str) -> Option<String> {
 /// request already has takes precedence.
 pub async fn move_token_to_header(mut request: Request) -> Request {
     let pairs = || request.uri().query().unwrap_or_default().split('&');
-    let Some(token) = pairs().find_map(|pair| pair.strip_prefix("token=")) else { return request };
+    let is_token = |pair: &&str| pair.split('=').next() == Some("token");
+    let Some(pair) = pairs().find(is_token) else { return request };
+    let (_, token) = pair.split_once('=').unwrap_or_default();
     // A plus stays a plus here, as secrets in base64 have them.
     let bearer: Vec<u8> = b"Bearer ".iter().copied().chain(percent_decode_str(token)).collect();
-    let others: Vec<_> = pairs().filter(|pair| !pair.starts_with("token=")).collect();
-    let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
+    let others: Vec<_> = pairs().filter(|pair| !is_token(pair)).collect();
 
-    if let (Ok(uri), Ok(bearer)) = (uri, HeaderValue::from_bytes(&bearer)) {
+    if let Ok(uri) = format!("{}?{}", request.uri().path(), others.join("&")).parse() {
         *request.uri_mut() = uri;
+    }
+    if let Ok(bearer) = HeaderValue::from_bytes(&bearer) {
         request.headers_mut().entry(header::AUTHORIZATION).or_insert(bearer);
     }
     request

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Number, Value, json};
 use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
@@ -117,17 +117,32 @@ fn describe_job(job: &Job) -> Value {
     value
 }
 
+/// A sequence in JSON, where `12.0` is an integer too.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "Number")]
+struct Whole(Sequence);
+
+impl TryFrom<Number> for Whole {
+    type Error = String;
+
+    fn try_from(number: Number) -> Result<Self, String> {
+        let whole = number.as_f64().filter(|float| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float));
+        let sequence = number.as_u64().or(whole.map(|whole| whole as u64));
+        sequence.map(|sequence| Self(Sequence(sequence))).ok_or_else(|| format!("found {number}, expected a sequence"))
+    }
+}
+
 /// Results of delivered messages.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
-    done: Vec<u64>,
-    retry: Vec<u64>,
-    dead: Vec<u64>,
+    done: Vec<Whole>,
+    retry: Vec<Whole>,
+    dead: Vec<Whole>,
     /// The deprecated name of `retry`.
-    later: Vec<u64>,
+    later: Vec<Whole>,
     /// The deprecated name of `dead`.
-    failed: Vec<u64>,
+    failed: Vec<Whole>,
     /// The timeline of the fetch.
     timeline: Option<String>,
 }
@@ -171,7 +186,7 @@ pub async fn settle(
     }
     let jobs = jobs(&room, name)?;
     for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, JobOutcome::Retry)] {
-        jobs.settle_sequences(list.into_iter().map(Sequence).collect(), outcome).await.during(&step)?;
+        jobs.settle_sequences(list.into_iter().map(|whole| whole.0).collect(), outcome).await.during(&step)?;
     }
     Ok(object("settled", json!({ "count": count })))
 }

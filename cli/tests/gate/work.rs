@@ -28,7 +28,7 @@ fn workers_questions_and_files() {
     assert_eq!((&again["messages"][0]["text"], again["messages"].as_array().map(Vec::len)), (&"two".into(), Some(1)));
     gate.post(&format!("{workers}/settle"), &format!("{{\"retry\":[{}]}}", places[1])).json(200);
     assert_eq!(gate.post(&format!("{workers}/fetch?wait=30s"), "").json(200)["messages"][0]["deliveries"], 3);
-    gate.post(&format!("{workers}/settle"), &format!("{{\"dead\":[{}]}}", places[1])).json(200);
+    gate.post(&format!("{workers}/settle"), &format!("{{\"dead\":[{}.0]}}", places[1])).json(200);
     assert!(node.ok("consumer list ops.jobs --json").contains("\"dead\":2"));
     assert_eq!(gate.post(&format!("{workers}/settle"), "{\"dnoe\":[1]}").code(400), "INVALID");
     assert_eq!(gate.post("/rooms/ops.jobs/consumers/nobody/fetch", "").code(404), "CONSUMER_NOT_FOUND");
@@ -45,7 +45,7 @@ fn workers_questions_and_files() {
     assert!(file.head.contains("filename*=utf-8''numbers%2etxt") && file.head.contains("nosniff"), "{}", file.head);
     assert!(file.head.contains("content-length: 1000000"), "{}", file.head);
     assert_eq!(file.body, body);
-    for sequence in [0, 1, stored["sequence"].as_u64().unwrap() + 1] {
+    for sequence in [0, 1, stored["sequence"].as_u64().unwrap() + 1, 999] {
         gate.get(&format!("/rooms/ops.jobs/files/{sequence}")).code(404);
     }
     assert_eq!(gate.send("PUT", "/rooms/ops.jobs/files/..%2fx", &[], b"x").code(400), "INVALID");
