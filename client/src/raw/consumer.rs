@@ -490,7 +490,7 @@ fn runs(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_m
     let mut runs: Vec<Settlement> = Vec::new();
     for Sequence(sequence) in sequences {
         match runs.last_mut() {
-            Some(run) if run.first_sequence + u64::from(run.count) == sequence => run.count += 1,
+            Some(run) if run.first_sequence.checked_add(run.count.into()) == Some(sequence) => run.count += 1,
             _ => {
                 let outcome = outcome.into();
                 runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false });
@@ -506,8 +506,8 @@ mod tests {
 
     #[test]
     fn what_follows_each_other_is_one_settlement() {
-        let runs = runs([3, 4, 5, 9, 1].map(Sequence), Outcome::Ack, 0);
+        let runs = runs([3, 4, 5, u64::MAX, 1].map(Sequence), Outcome::Ack, 0);
         let short: Vec<_> = runs.iter().map(|run| (run.first_sequence, run.count)).collect();
-        assert_eq!(short, [(3, 3), (9, 1), (1, 1)]);
+        assert_eq!(short, [(3, 3), (u64::MAX, 1), (1, 1)]);
     }
 }
