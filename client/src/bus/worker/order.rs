@@ -4,11 +4,18 @@
 //! `acked_to` names the first unfinished message, so a job may begin once `acked_to` has reached it. A job that directly
 //! follows one that has had its turn needs no such question.
 
+use std::time::Duration;
+
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::Consumer;
 
 use crate::Received;
+
+/// First pause while another worker holds earlier jobs. It is short because that worker may be pausing too.
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+/// The pause doubles up to this time, because each new attempt costs two log entries.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The knowledge of one worker about whose turn it is.
 #[derive(Default)]
@@ -17,6 +24,8 @@ pub(super) struct Order {
     next: Option<(RoomId, Sequence)>,
     /// The message that the last check found behind messages that nobody held, and the first of those.
     behind_waiting: Option<(RoomId, Sequence, u64)>,
+    /// The last pause, or zero if a job has had its turn since.
+    pause: Duration,
 }
 
 /// The treatment of the first queued job.
@@ -27,7 +36,7 @@ pub(super) enum Turn {
     /// Earlier messages may be ready, so the worker releases its jobs and fetches again.
     AfterFetch,
     /// Another worker may hold earlier messages, so the worker releases its jobs and pauses.
-    AfterOthers,
+    AfterOthers(Duration),
 }
 
 impl Order {
@@ -45,7 +54,8 @@ impl Order {
         let last_check = self.behind_waiting.take();
         if consumer.acked_to < first.0 {
             if consumer.unacked.saturating_sub(consumer.waiting) as usize != held {
-                return Turn::AfterOthers;
+                self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+                return Turn::AfterOthers(self.pause);
             }
             // A fetch after a release begins with the earliest message that is ready. If it brings the same job again,
             // the earlier messages wait for a key or a retry, which may never come.
@@ -56,6 +66,7 @@ impl Order {
             }
         }
         self.next = Some((room, first));
+        self.pause = Duration::ZERO;
         Turn::Now
     }
 }
@@ -73,8 +84,8 @@ mod tests {
     #[test]
     fn a_job_waits_for_earlier_ones_that_another_worker_holds() {
         let mut order = Order::default();
-        for _ in 0..3 {
-            assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers);
+        for pause in [10, 20, 40].map(Duration::from_millis) {
+            assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers(pause));
         }
         assert_eq!(order.judge(ROOM, Sequence(1), 4, &consumer(1, 12, 0)), Turn::Now);
     }
@@ -83,7 +94,7 @@ mod tests {
     fn a_job_passes_a_waiting_one_only_after_another_fetch() {
         let mut order = Order::default();
         assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers);
+        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers(PAUSE_FIRST));
         assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
         assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
     }

@@ -30,8 +30,6 @@ const ACK_DELAY: Duration = Duration::from_millis(50);
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A worker that finishes a batch within this time prefetches twice as many jobs, and otherwise half as many.
 const FAST_BATCH: Duration = Duration::from_millis(200);
-/// Pause of an ordered worker while another one holds earlier jobs. Each new attempt costs two log entries.
-const TURN_PAUSE: Duration = Duration::from_millis(500);
 
 /// The end of something that the loop has begun.
 enum Step {
@@ -311,10 +309,12 @@ impl Run {
         if turn != Turn::Now {
             let leases = self.take_queued_jobs();
             self.release(leases);
+            // The time of this batch says nothing about the speed of the handler.
+            self.fetched_at = None;
         }
-        if turn == Turn::AfterOthers {
+        if let Turn::AfterOthers(pause) = turn {
             self.awaits_turn = true;
-            self.steps.push(self.source.platform().sleep(TURN_PAUSE).map(|()| Step::Paused).boxed());
+            self.steps.push(self.source.platform().sleep(pause).map(|()| Step::Paused).boxed());
         }
     }
 
