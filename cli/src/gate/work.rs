@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Number, Value, json};
 use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
@@ -117,13 +117,32 @@ fn describe_job(job: &Job) -> Value {
     value
 }
 
+/// A sequence in JSON, where `12.0` is an integer too.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "Number")]
+struct Whole(Sequence);
+
+impl TryFrom<Number> for Whole {
+    type Error = String;
+
+    fn try_from(number: Number) -> Result<Self, String> {
+        let whole = number.as_f64().filter(|float| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float));
+        let sequence = number.as_u64().or(whole.map(|whole| whole as u64));
+        sequence.map(|sequence| Self(Sequence(sequence))).ok_or_else(|| format!("found {number}, expected a sequence"))
+    }
+}
+
 /// Results of delivered messages.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
-    done: Vec<u64>,
-    failed: Vec<u64>,
-    later: Vec<u64>,
+    done: Vec<Whole>,
+    retry: Vec<Whole>,
+    dead: Vec<Whole>,
+    /// The deprecated name of `retry`.
+    later: Vec<Whole>,
+    /// The deprecated name of `dead`.
+    failed: Vec<Whole>,
     /// The timeline of the fetch.
     timeline: Option<String>,
 }
@@ -140,15 +159,17 @@ pub async fn settle(
     let wrong = |error| {
         Problem::invalid(format!(
             "the request body is invalid: {error}; expected a JSON object with lists of sequence numbers, such as \
-             {{\"done\": [12], \"failed\": [], \"later\": []}}"
+             {{\"done\": [12], \"retry\": [], \"dead\": []}}"
         ))
     };
     let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
-    let count = settled.done.len() + settled.failed.len() + settled.later.len();
+    let Settled { done, retry, dead, later, failed, timeline: fetched_in } = settled;
+    let retry = [retry, later].concat();
+    let dead = [dead, failed].concat();
+    let count = done.len() + retry.len() + dead.len();
     if count == 0 || count > UNACKED_MAX as usize {
         return Err(Problem::invalid(format!("found {count} sequences, expected 1 to {UNACKED_MAX}")));
     }
-    let Settled { done, failed, later, timeline: fetched_in } = settled;
     let mut room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
     if let Some(fetched_in) = fetched_in.filter(|fetched_in| *fetched_in != timeline(&room)) {
@@ -164,8 +185,8 @@ pub async fn settle(
         }
     }
     let jobs = jobs(&room, name)?;
-    for (list, outcome) in [(done, JobOutcome::Done), (failed, JobOutcome::DeadLetter), (later, JobOutcome::Retry)] {
-        jobs.settle_sequences(list.into_iter().map(Sequence).collect(), outcome).await.during(&step)?;
+    for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, JobOutcome::Retry)] {
+        jobs.settle_sequences(list.into_iter().map(|whole| whole.0).collect(), outcome).await.during(&step)?;
     }
     Ok(object("settled", json!({ "count": count })))
 }
