@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use unibus_client::Start;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::Gate;
@@ -54,11 +55,15 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     let limit = options.number("limit", 1..=LIMIT_MAX)?;
     let wait = options.take("wait", parse::duration)?;
     let history = options.number("history", 0..=u64::MAX)?;
-    options.finish("from, history, last, limit, wait")?;
+    let room_id = options.take("room_id", |text| text.parse::<RoomId>().map_err(|error| error.to_string()))?;
+    options.finish("from, history, last, limit, room_id, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
     let room = gate.rooms.get(&room).await?;
+    if room_id.is_some_and(|id| id != room.id) && matches!(from, Some(StartAt::Sequence(next)) if next > FIRST) {
+        return Err(other_room(&room));
+    }
     if let (Some(StartAt::Sequence(from)), Some(history)) = (from, history)
         && let Some((_, problem)) = cut_before(&room, from, history).await?
     {
@@ -104,11 +109,16 @@ async fn cut_before_event(room: &Room, next: u64) -> Result<Option<(u64, Problem
     if earlier.room == room.id {
         return cut_before(room, next, earlier.history).await;
     }
+    Ok(Some((FIRST, other_room(room))))
+}
+
+/// Explains that a position belongs to an earlier room with the same subject.
+fn other_room(room: &Room) -> Problem {
     let message = format!(
         "read {}: the subject stands for another room now, whose sequences begin again, so continue with from={FIRST}",
         room.subject
     );
-    Ok(Some((FIRST, Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))))
+    Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message))
 }
 
 /// The sequence after the last event that a reader has seen.
@@ -187,7 +197,8 @@ fn render(room: &Room, page: &Page, history: u64) -> Vec<u8> {
         text.extend_from_slice(entry.json());
     }
     let next = if room.is_stored { page.next.to_string() } else { "null".into() };
-    text.extend_from_slice(format!("],\"history\":{history},\"next\":{next}}}\n").as_bytes());
+    let end = format!("],\"room_id\":\"{}\",\"history\":{history},\"next\":{next}}}\n", room.id);
+    text.extend_from_slice(end.as_bytes());
     text
 }
 

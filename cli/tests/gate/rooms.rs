@@ -318,12 +318,14 @@ fn the_last_messages_are_counted_without_erased_ones() {
 }
 
 #[test]
-fn events_of_a_room_that_was_created_again_resume_at_its_beginning() {
+fn readers_of_a_room_that_was_created_again_resume_at_its_beginning() {
     let node = Node::start();
     let gate = Gate::start(&node, "");
     let fill = || ["room create log --plaintext", "pub log one", "pub log two"].map(|command| node.ok(command));
     fill();
-    gate.get("/rooms/log?from=latest&wait=100ms").json(200);
+    let page = gate.get("/rooms/log?from=latest&wait=100ms").json(200);
+    let next_page = format!("/rooms/log?from=3&room_id={}", page["room_id"].as_str().unwrap());
+    gate.get(&next_page).json(200);
     node.ok("room remove log --yes");
     fill();
     // The gate trusts a lookup for one second.
@@ -331,4 +333,6 @@ fn events_of_a_room_that_was_created_again_resume_at_its_beginning() {
 
     let answer = gate.send("GET", "/rooms/log", &[("accept", "text/event-stream"), ("last-event-id", "2")], b"");
     assert!(answer.body.starts_with("id: 0\nevent: error\n"), "{}", answer.body);
+    let answer = gate.get(&next_page);
+    assert!(answer.body.contains("OUT_OF_RANGE") && answer.body.contains("from=1"), "{}", answer.body);
 }
