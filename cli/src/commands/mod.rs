@@ -34,7 +34,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
     match &cli.command {
         Command::Publish(args) => {
             let traceparent = std::env::var("TRACEPARENT").unwrap_or_default();
-            in_trace(&traceparent, publish::run(args, global, out)).await?;
+            in_trace(&traceparent, Box::pin(publish::run(args, global, out))).await?;
         }
         Command::Subscribe(args) => subscribe::run(args, global, out).await?,
         Command::Consume(args) => consume::run(args, global, out).await?,

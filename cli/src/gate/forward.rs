@@ -1,5 +1,6 @@
 //! Outgoing webhooks: the messages of a room are posted to a URL, one after another. Each forward has a consumer, so
 //! nothing is lost while the receiver or the gate is down. While the receiver fails, the whole forward pauses.
+#![allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
 
 use std::collections::BTreeMap;
 use std::fmt;

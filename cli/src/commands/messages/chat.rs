@@ -84,6 +84,7 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
 }
 
 /// Shows messages as they arrive, and tells the sequence of each.
+#[allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
 async fn show_new(messages: &mut Messages, screen: &Screen<'_>, shown: &watch::Sender<u64>) -> Result<()> {
     while let Some(item) = messages.next_item().await {
         match item {
