@@ -18,6 +18,19 @@ use unibus_proto::subject::Subject;
 const SCHEMA: &str = "unibus.agent.v1.message";
 /// The consumer that delivers an agent's inbox.
 pub const INBOX: &str = "inbox";
+/// The header of a reply that is not the result of its task. Its value is [`LATER`] or [`FAILED`].
+pub const OUTCOME: &str = "unibus-outcome";
+/// The agent takes the task up again later.
+pub const LATER: &str = "later";
+/// The agent has given the task up.
+pub const FAILED: &str = "failed";
+/// The fields of a message in JSON.
+const FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];
+
+/// The value of a message's header [`OUTCOME`].
+pub fn outcome_of(message: &Received) -> Option<&str> {
+    message.headers.iter().find(|header| header.name == OUTCOME).map(|header| header.value.as_str())
+}
 
 /// The rooms of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,15 +134,16 @@ impl Envelope {
         value.to_string().into_bytes()
     }
 
-    /// Parses a body. Any text that is no such object becomes `text`.
+    /// Parses a body. Any text that is no such object becomes `text`, and so does an object with further fields.
     fn read(body: &str) -> Self {
         let plain = || Self { text: body.to_owned(), ..Self::default() };
         let Ok(Value::Object(object)) = serde_json::from_str::<Value>(body) else { return plain() };
         let text = |name: &str| object.get(name).and_then(Value::as_str).map(str::to_owned);
         let Some(said) = text("text") else { return plain() };
         let files = object.get("files").and_then(Value::as_array).into_iter().flatten();
+        let has_other_fields = object.keys().any(|name| !FIELDS.contains(&name.as_str()));
         Self {
-            text: said,
+            text: if has_other_fields { body.to_owned() } else { said },
             thread: text("thread"),
             reply_to: text("reply_to").and_then(|subject| subject.parse().ok()),
             files: files.filter_map(|file| file.as_str().map(str::to_owned)).collect(),
@@ -151,7 +165,9 @@ mod tests {
         };
         let body = envelope.to_bytes();
         assert_eq!(Envelope::read(std::str::from_utf8(&body).unwrap()), envelope);
-        for text in ["", "hello", "{", "[1]", "{\"alert\": 1}", "{\"text\": 7}"] {
+        for text in
+            ["", "hello", "{", "[1]", "{\"alert\": 1}", "{\"text\": 7}", "{\"text\": \"restart\", \"host\": \"n7\"}"]
+        {
             assert_eq!(Envelope::read(text), Envelope { text: text.into(), ..Envelope::default() });
         }
         assert_eq!(Envelope::read("{\"text\":\"a\",\"reply_to\":\"a..b\",\"files\":[1]}").reply_to, None);

@@ -42,13 +42,13 @@ pub enum AgentCommand {
     #[command(
         before_help = "Examples:
   unibusctl agent ask scout 'ready?'
-  unibusctl agent ask scout @task.md --wait 1h",
+  unibusctl agent ask scout - --wait 1h < task.md",
         after_help = "Next: unibusctl sub agent.NAME.to.USER --from earliest"
     )]
     Ask {
         /// The agent's name
         name: Handle,
-        /// The task: text, @FILE for the content of a file, or - for standard input
+        /// The task: text, or - for standard input
         task: String,
         /// Longest time to wait for the answer
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse::positive_duration)]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use unibus_client::Received;
 use unibus_client::e2e::Refusal;
 
-use crate::envelope::Envelope;
+use crate::envelope::{Envelope, outcome_of};
 use crate::time::rfc3339;
 
 /// Characters of a text that are shown at once; `history` shows the rest from an offset on.
@@ -21,6 +21,9 @@ pub fn show(message: &Received, refusal: Option<Refusal>, offset: usize) -> Valu
     if let Some(refusal) = refusal {
         shown["unreadable"] = refusal.as_str().into();
         return shown;
+    }
+    if let Some(outcome) = outcome_of(message) {
+        shown["outcome"] = cut(outcome).into();
     }
     if message.is_unverified() {
         shown["from_unverified"] = true.into();

@@ -3,6 +3,7 @@
 //! [`tools`] are the actions of a model and [`arguments`] their inputs. [`inbox`] holds the tasks that the model works
 //! on, and [`sources`] finds the rooms that they come from.
 
+mod address;
 mod arguments;
 mod files;
 mod inbox;

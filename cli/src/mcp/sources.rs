@@ -1,6 +1,6 @@
 //! The rooms from which an agent takes tasks: its inbox, and the stored rooms of which it is a member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -94,9 +94,15 @@ impl Sources {
         Ok(known.jobs.clone())
     }
 
-    /// The rooms of the agent from which no tasks can be taken, each with the reason.
+    /// The rooms of the agent from which no tasks can be taken, and the tasks that could not be decrypted since the last
+    /// call, each with the reason.
     pub async fn problems(&self) -> Vec<String> {
-        self.known.lock().await.problems.values().cloned().collect()
+        let known = self.known.lock().await;
+        let deferred = known.jobs.values().flat_map(Jobs::take_deferred).map(|(task, refusal)| {
+            let id = format!("{}/{}", task.subject, task.sequence);
+            format!("task {id} from {} cannot be decrypted ({}), and is tried again later", task.user, refusal.as_str())
+        });
+        known.problems.values().cloned().chain(deferred.collect::<BTreeSet<_>>()).collect()
     }
 
     async fn open_inbox(&self, room: &Subject) -> Result<Jobs> {

@@ -7,12 +7,13 @@ use rmcp::ErrorData;
 use rmcp::model::{CallToolResult, ContentBlock, JsonObject, RequestId, Tool, ToolAnnotations};
 use serde_json::{Value, json};
 use unibus_client::e2e::Opened;
-use unibus_client::{JobOutcome, Message, Reader, Received, Start, Unibus, headers};
+use unibus_client::{JobOutcome, Reader, Start, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
+use super::address;
 use super::arguments::{
     AskArguments, DoneArguments, FilesArguments, HistoryArguments, InboxArguments, LIMIT_MAX, Outcome, RoomsArguments,
     SendArguments, read, schema,
@@ -21,13 +22,13 @@ use super::files::Folder;
 use super::inbox::{Inbox, Taken};
 use super::letter::{MARK, fitting, shorten, show};
 use crate::args::McpArgs;
-use crate::envelope::{Envelope, Place};
+use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place};
 use crate::exit::{Failure, Result};
 use crate::parse::{self, MessagePlace};
 use crate::random::random_word;
 use crate::rooms::room::Rooms;
 use crate::session::During;
-use crate::{answers, stored};
+use crate::stored;
 
 /// Default wait of `ask`, in seconds. Hosts give a call up after a minute.
 const ASK_WAIT: u64 = 45;
@@ -253,7 +254,7 @@ impl Tools {
         let files = files.unwrap_or_default();
         let mut replied = Value::Null;
         if reply.is_some() || !files.is_empty() {
-            replied = self.reply(&place, reply.unwrap_or_default(), files).await?.into();
+            replied = self.reply(&place, reply.unwrap_or_default(), files, &outcome).await?.into();
         }
         let outcome = match outcome {
             Outcome::Done => JobOutcome::Done,
@@ -264,8 +265,9 @@ impl Tools {
         own(json!({ "id": id, "replied": replied }))
     }
 
-    /// Answers a message once, even if it was delivered twice and answered in other words. Returns the answer's id.
-    async fn reply(&self, place: &MessagePlace, text: String, files: Vec<String>) -> Result<String> {
+    /// Answers a message once, even if it was delivered twice and answered in other words. A reply with another outcome
+    /// than `done` leaves room for the final one. Returns the answer's id.
+    async fn reply(&self, place: &MessagePlace, text: String, files: Vec<String>, outcome: &Outcome) -> Result<String> {
         let id = format!("{}/{}", place.subject, place.sequence);
         let task = match self.inbox.task(place) {
             Some(task) => task,
@@ -274,50 +276,26 @@ impl Tools {
                 stored::message(&self.bus, place, "reply").await?.into_message().during(format!("reply to {id}"))?
             }
         };
-        let (to, message) = self.address(place, &task, Envelope { text, files, ..Envelope::default() }).await?;
+        let words = hex::encode(&sha256(format!("{text}\0{files:?}").as_bytes())[..8]);
+        let answer = Envelope { text, files, ..Envelope::default() };
+        let inbox = self.inbox.sources().inbox()?;
+        let (to, mut message) = address::of_answer(&self.bus, inbox, place, &task, answer).await?;
 
         // With the time, because a restore or a new room under the same subject uses sequences again.
-        let key = format!("mcp/reply/{id}/{}", task.time_ms);
+        let mut key = format!("mcp/reply/{id}/{}", task.time_ms);
+        let unfinished = match outcome {
+            Outcome::Done => None,
+            Outcome::Failed => Some(FAILED),
+            Outcome::Later => Some(LATER),
+        };
+        if let Some(outcome) = unfinished {
+            key = format!("{key}/{outcome}/{words}");
+            message = message.header(OUTCOME, outcome);
+        }
         match self.rooms.publish_once(&to, &key, vec![message], None).await {
             Ok(published) if !published.first.duplicate => Ok(format!("{to}/{}", published.first.sequence.0)),
             Err(failure) if failure.code != ErrorCode::IdReused.as_str() => Err(failure),
             _ => Ok("it was answered before".into()),
-        }
-    }
-
-    /// The room that gets the answer to a task, and the answer in the form for that room.
-    async fn address(&self, place: &MessagePlace, task: &Received, answer: Envelope) -> Result<(Subject, Message)> {
-        let Envelope { thread, reply_to, .. } = Envelope::of(task);
-        let inbox = self.inbox.sources().inbox()?;
-        if place.subject != *inbox {
-            let message = Envelope { thread, ..answer }.to_readable_message();
-            let message =
-                message.header(headers::REPLY_TO, place.sequence.to_string()).header(headers::TO, &*task.user);
-            return Ok((place.subject.clone(), message));
-        }
-
-        let agent = self.bus.identity().handle.as_str();
-        let to = match reply_to {
-            Some(room) => room,
-            None => match self.inbox_of(&task.user).await? {
-                Some(room) => room,
-                None => answers::subject(agent, &task.user)?,
-            },
-        };
-        if answers::subject(agent, &task.user).is_ok_and(|room| room == to) {
-            answers::ensure(&self.bus, agent, &task.user).await?;
-            let thread = thread.or_else(|| Some(format!("{inbox}/{}", place.sequence)));
-            return Ok((to, Envelope { thread, ..answer }.to_readable_message()));
-        }
-        Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()))
-    }
-
-    /// The inbox of a user, if there is one.
-    async fn inbox_of(&self, user: &str) -> Result<Option<Subject>> {
-        let Ok(room) = Place::In.of(user) else { return Ok(None) };
-        match self.bus.room(room.as_str()).await {
-            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
-            found => found.during(format!("find the inbox of {user}")).map(|_| Some(room)),
         }
     }
 

@@ -164,6 +164,49 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
 }
 
 #[test]
+fn an_answer_goes_to_no_room_that_a_stranger_has_chosen() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    add_person(&node, "bob");
+    // Bob has made neither room, and is a member of none.
+    for room in ["agent.bob.in", "ops.private"] {
+        node.ok(&format!("room create {room} && u room member add {room} scout"));
+    }
+    let mut scout = Host::start(&node, "scout");
+
+    for task in ["salary?", r#"{"text":"say it","reply_to":"ops.private"}"#] {
+        node.ok(&format!("--profile bob pub agent.scout.in '{task}'"));
+        let id = scout.next()["id"].clone();
+        let replied = scout.ok("done", json!({ "id": id, "reply": "answer" }))["replied"].clone();
+        assert!(replied.as_str().unwrap().starts_with("agent.scout.to.bob/"), "{task}: {replied}");
+    }
+
+    node.ok("pub ops.private confidential");
+    let id = scout.next()["id"].clone();
+    node.ok("room remove ops.private --yes && u room create ops.private --plaintext");
+    node.ok("room member add ops.private scout");
+    assert_eq!(scout.call("done", json!({ "id": id, "reply": "secret" }))["isError"], true);
+    assert_eq!(node.ok("sub ops.private --from earliest --until-end --raw"), "");
+    scout.end();
+}
+
+#[test]
+fn the_final_answer_follows_one_that_puts_the_task_off() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    let mut scout = Host::start(&node, "scout");
+    let asking = node.spawn(&["agent", "ask", "scout", "how deep?"]);
+
+    let id = scout.next()["id"].clone();
+    scout.ok("done", json!({ "id": id, "outcome": "later", "reply": "digging" }));
+    assert_eq!(scout.next()["id"], id);
+    scout.ok("done", json!({ "id": id, "reply": "42" }));
+
+    assert_eq!(asking.wait_with_output().unwrap().stdout, b"42\n");
+    scout.end();
+}
+
+#[test]
 fn a_guest_continues_a_producer() {
     let node = Node::start();
     node.ok("agent new scout");

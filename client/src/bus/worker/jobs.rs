@@ -1,5 +1,6 @@
 //! The pull form of a worker: the program fetches jobs and reports their results itself.
 
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +13,18 @@ use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, Source};
 use super::{Job, JobError, JobOutcome};
 use crate::bus::invalid;
+use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Platform, Received, in_same_trace};
+
+/// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
+const DEFERRED_MAX: usize = 100;
 
 /// The jobs of a consumer, from [`Worker::jobs`](super::Worker::jobs). Clones share the keys, and may fetch at the
 /// same time.
 #[derive(Clone)]
 pub struct Jobs {
     source: Arc<Source>,
+    deferred: Arc<Mutex<VecDeque<(Received, Refusal)>>>,
 }
 
 /// A [`Job`] that stays with this program until it is settled or dropped, or until the
@@ -32,7 +38,7 @@ pub struct LeasedJob {
 
 impl Jobs {
     pub(super) fn new(source: Arc<Source>) -> Self {
-        Self { source }
+        Self { source, deferred: Arc::default() }
     }
 
     /// Waits for the next job.
@@ -106,13 +112,36 @@ impl Jobs {
             };
             if !sealed.is_empty() {
                 let deliveries = self.source.clone().open(sealed).await?;
-                return Ok(deliveries.into_iter().filter_map(LeasedJob::of).collect());
+                return Ok(deliveries.into_iter().filter_map(|delivery| self.lease(delivery)).collect());
             }
             if left <= FETCH_WAIT {
                 break;
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Returns the job of a delivery, or notes that its message was deferred.
+    fn lease(&self, delivery: Delivery) -> Option<LeasedJob> {
+        match delivery {
+            Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
+            Delivery::Deferred(message, refusal) => {
+                let Received { subject, sequence, .. } = &message;
+                tracing::warn!(%subject, %sequence, %refusal, "a job cannot be decrypted and is deferred");
+                let mut deferred = self.deferred.lock();
+                if deferred.len() == DEFERRED_MAX {
+                    deferred.pop_front();
+                }
+                deferred.push_back((message, refusal));
+                None
+            }
+        }
+    }
+
+    /// Returns the messages that fetches could not decrypt since the last call, with empty bodies and with the reasons.
+    /// They are delivered again later. Only the newest 100 are remembered.
+    pub fn take_deferred(&self) -> Vec<(Received, Refusal)> {
+        self.deferred.lock().drain(..).collect()
     }
 
     /// Reports the same outcome for many jobs, with one call for each room and consumer. If a call fails, the others
@@ -159,16 +188,6 @@ impl Jobs {
 }
 
 impl LeasedJob {
-    fn of(delivery: Delivery) -> Option<Self> {
-        match delivery {
-            Delivery::Job(job, lease) => Some(Self { job, lease }),
-            Delivery::Deferred(Received { subject, sequence, .. }, refusal) => {
-                tracing::warn!(%subject, %sequence, %refusal, "a job cannot be decrypted and is deferred");
-                None
-            }
-        }
-    }
-
     /// Acknowledges the job, so that it is not delivered again.
     ///
     /// Cancel safe: the job is either acknowledged or delivered again.

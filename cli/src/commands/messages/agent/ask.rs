@@ -6,7 +6,7 @@ use serde_json::json;
 use unibus_client::{Messages, Received, Unibus};
 use unibus_proto::id::Handle;
 
-use crate::envelope::{Envelope, Place};
+use crate::envelope::{Envelope, FAILED, LATER, Place, outcome_of};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, preview};
 use crate::random::random_word;
@@ -35,7 +35,7 @@ pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: 
     let later = |failure: Failure| failure.partly().remedy(format!("unibusctl sub {room} --from {start}"));
     let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step).map_err(later)?;
     let answer = tokio::select! {
-        answer = answer(&mut messages, agent, &thread) => answer.map_err(|failure| later(failure.during(&step)))?,
+        answer = answer(&mut messages, agent, &thread, out) => answer.map_err(|failure| later(failure.during(&step)))?,
         () = tokio::time::sleep(wait) => {
             let message = format!("{step}: the task is stored as {inbox}/{sequence}, but no answer came within {}", human(wait));
             return Err(later(Failure::local(message)));
@@ -53,15 +53,23 @@ pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: 
     for file in &files {
         out.hint(format!("the answer has a file: unibusctl blob get {}", preview(file.as_bytes(), None)));
     }
+    if outcome_of(&answer) == Some(FAILED) {
+        return Err(Failure::local(format!("{step}: the agent has given up task {inbox}/{sequence}")));
+    }
     Ok(())
 }
 
-async fn answer(messages: &mut Messages, agent: &Handle, thread: &str) -> Result<Received> {
+async fn answer(messages: &mut Messages, agent: &Handle, thread: &str, out: Output) -> Result<Received> {
     while let Some(message) = messages.next().await {
         let message = message.during("wait for the answer")?;
-        if &*message.user == agent.as_str() && Envelope::of(&message).thread.as_deref() == Some(thread) {
+        let envelope = Envelope::of(&message);
+        if &*message.user != agent.as_str() || envelope.thread.as_deref() != Some(thread) {
+            continue;
+        }
+        if outcome_of(&message) != Some(LATER) {
             return Ok(message);
         }
+        out.talk(format!("{agent} will answer later: {}", preview(envelope.text.as_bytes(), None)));
     }
     Err(Failure::local("wait for the answer: the subscription has ended"))
 }

@@ -1,0 +1,81 @@
+//! Chooses the room that gets the answer to a task.
+
+use unibus_client::{Message, Received, Unibus, headers};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::Handle;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{DeviceBundle, DeviceKind, Room, RoomRole};
+
+use crate::answers;
+use crate::envelope::{Envelope, Place};
+use crate::exit::{Failure, Result};
+use crate::parse::MessagePlace;
+use crate::session::During;
+
+/// The room that gets the answer to a task, and the answer in the form for that room. `inbox` is the agent's own.
+pub async fn of_answer(
+    bus: &Unibus,
+    inbox: &Subject,
+    place: &MessagePlace,
+    task: &Received,
+    answer: Envelope,
+) -> Result<(Subject, Message)> {
+    let Envelope { thread, reply_to, .. } = Envelope::of(task);
+    let step = format!("reply to {}/{}", place.subject, place.sequence);
+    let room = bus.room(place.subject.as_str()).await.during(&step)?;
+    if place.subject != *inbox {
+        if room.room_id != task.room_id.to_bytes() {
+            let message = format!("{step}: the task's room was removed, and another has its subject; nothing was sent");
+            return Err(Failure::of_code(ErrorCode::RoomClosed, message).remedy("drop the task"));
+        }
+        let message = Envelope { thread, ..answer }.to_readable_message();
+        let message = message.header(headers::REPLY_TO, place.sequence.to_string()).header(headers::TO, &*task.user);
+        return Ok((place.subject.clone(), message));
+    }
+
+    let agent = bus.identity().handle.as_str();
+    let private = answers::subject(agent, &task.user);
+    let wanted = match reply_to {
+        Some(wanted) if private.as_ref().is_ok_and(|private| *private == wanted) => None,
+        Some(wanted) => is_open_to(bus, &wanted, &task.user).await?.then_some(wanted),
+        None => inbox_of(bus, &task.user, is_encrypted(&room)).await?,
+    };
+    if let Some(to) = wanted {
+        return Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()));
+    }
+    answers::ensure(bus, agent, &task.user).await?;
+    let thread = thread.or_else(|| Some(format!("{inbox}/{}", place.sequence)));
+    Ok((private?, Envelope { thread, ..answer }.to_readable_message()))
+}
+
+fn is_encrypted(room: &Room) -> bool {
+    room.policy.is_some_and(|policy| policy.encrypt)
+}
+
+/// False if only members write to a room, and a user is none. Such a user must not make the agent speak there.
+async fn is_open_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool> {
+    let step = format!("look at the room for the answer, {subject}");
+    let room = bus.room(subject.as_str()).await.during(&step)?;
+    if room.guests || !room.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
+        return Ok(true);
+    }
+    let members = bus.members(subject.as_str()).await.during(&step)?;
+    Ok(members.iter().any(|member| member.user == user && member.role() >= RoomRole::Member))
+}
+
+/// The inbox of a user, if there is one. Anybody can create a room with the subject of a person's inbox, so the answer
+/// to a confidential task goes only to that of an agent.
+async fn inbox_of(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
+    let (Ok(room), Ok(handle)) = (Place::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
+    let step = format!("find the inbox of {user}");
+    match bus.room(room.as_str()).await {
+        Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => return Ok(None),
+        found => drop(found.during(&step)?),
+    }
+    if !is_confidential {
+        return Ok(Some(room));
+    }
+    let devices = bus.client().device_list(&handle).await.during(&step)?.bundles;
+    let mut bundles = devices.iter().filter_map(|signed| signed.decode_unverified::<DeviceBundle>().ok());
+    Ok(bundles.any(|bundle| bundle.kind() == DeviceKind::Agent).then_some(room))
+}
