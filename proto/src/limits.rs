@@ -6,6 +6,8 @@ use std::time::Duration;
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// Bytes that encryption may add to a message body. They do not count towards the limit of the body.
 pub const SEAL_BYTES_MAX: usize = 4 << 10;
+/// Bytes of a part of a file before it is encrypted; the last part may be shorter.
+pub const FILE_PART_BYTES: usize = 256 << 10;
 /// Bytes of a message's headers, names and values together.
 pub const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Headers of a message.

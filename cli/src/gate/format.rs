@@ -100,6 +100,9 @@ fn readable(message: &Received) -> String {
 #[derive(Deserialize)]
 struct Notification {
     alerts: Vec<Alert>,
+    /// Number of further alerts that the sender has left out.
+    #[serde(default, rename = "truncatedAlerts")]
+    truncated: u64,
 }
 
 #[derive(Deserialize)]
@@ -112,9 +115,13 @@ struct Alert {
 
 /// One line for each alert, if the text is a notification.
 fn alerts(text: &str) -> Option<String> {
-    let Notification { alerts } = serde_json::from_str(text).ok()?;
-    let lines: Vec<_> = alerts.iter().map(Alert::line).collect();
-    (!lines.is_empty()).then(|| lines.join("\n"))
+    let Notification { alerts, truncated } = serde_json::from_str(text).ok()?;
+    let is_known = |alert: &Alert| matches!(&*alert.status, "firing" | "resolved");
+    if alerts.is_empty() || !alerts.iter().all(is_known) {
+        return None;
+    }
+    let more = (truncated > 0).then(|| format!("{truncated} more alerts are not shown"));
+    Some(alerts.iter().map(Alert::line).chain(more).collect::<Vec<_>>().join("\n"))
 }
 
 impl Alert {
@@ -279,6 +286,11 @@ mod tests {
         let expected = "FIRING DiskFull (host=n1): The disk is full\nRESOLVED NodeDown";
         assert_eq!(texts(Format::Chat, notification.to_string()), [expected]);
         assert_eq!(texts(Format::Slack, r#"{"alerts":[]}"#), [r#"{"alerts":[]}"#]);
+
+        let foreign = r#"{"report":"failed","alerts":[{"status":"open","labels":{}}]}"#;
+        assert_eq!(texts(Format::Slack, foreign), [foreign]);
+        let cut = r#"{"truncatedAlerts":40,"alerts":[{"status":"firing","labels":{}}]}"#;
+        assert_eq!(texts(Format::Slack, cut), ["FIRING alert\n40 more alerts are not shown"]);
     }
 
     #[test]

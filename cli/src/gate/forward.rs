@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use unibus_client::{ConsumerUpdate, ErrorCode, Job, JobError, Start, WorkerEvent};
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::ConsumerSettings;
 
@@ -275,9 +276,17 @@ impl Forwarder {
             Err(error) if error.is_transient() => return Err(error).during(&step),
             listed => listed.unwrap_or_default(),
         };
-        let exists = consumers.iter().any(|known| known.name == name.as_str());
+        let known = consumers.iter().find(|known| known.name == name.as_str());
+        // A gate of version 0.1 leaves failed messages waiting for a retry, and later ones would overtake them.
+        if let Some(known) = known.filter(|known| known.waiting > 0) {
+            let unfinished = Sequence(known.acked_to)..Sequence(known.next_sequence);
+            match bus.client().consumer(subject, name.clone()).hasten(unfinished).await {
+                Err(error) if error.code == ErrorCode::VersionSkew => {}
+                hastened => hastened.during(&step)?,
+            }
+        }
         // An existing consumer keeps the settings that its operator has chosen.
-        let ack_wait_ms = if exists { 0 } else { ACK_WAIT_MS };
+        let ack_wait_ms = if known.is_some() { 0 } else { ACK_WAIT_MS };
         let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
 
         // With the filter, the cluster gives the consumer to each later room of this subject, also while no gate runs.
@@ -359,6 +368,13 @@ impl Forwarder {
     fn resume(&self, id: &str) -> usize {
         let mut progress = self.progress.lock();
         if progress.id != id {
+            if progress.failures > 0 {
+                let room = &self.forward.room;
+                self.log(format!(
+                    "the message that kept failing is gone: it was skipped, deleted, or posted by another gate; \
+                     `unibusctl consumer list {room}` counts deleted ones as missed"
+                ));
+            }
             id.clone_into(&mut progress.id);
             progress.accepted = 0;
         }

@@ -16,9 +16,9 @@ use serde::Deserialize;
 use serde_json::json;
 use unibus_client::{Ack, Message, in_same_trace};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::limits::BODY_BYTES_MAX;
+use unibus_proto::limits::{BODY_BYTES_MAX, FILE_PART_BYTES};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Header;
+use unibus_proto::v1::{Header, RoomRetention};
 
 use super::Gate;
 use super::config;
@@ -313,6 +313,8 @@ async fn store(gate: &Gate, delivery: Delivery) -> Result<Option<Ack>, Failure> 
         let is_json = content_type.as_ref().is_some_and(|kind| kind.starts_with(JSON));
         let name = if is_json { "delivery.json" } else { "delivery" };
         let step = format!("store {} bytes as a file in {}", body.len(), room.subject);
+        let retention = room.bus.room_by_id(room.id).await.during(&step)?.policy.and_then(|policy| policy.retention);
+        check_fits(body.len() as u64, retention.unwrap_or_default()).map_err(|failure| failure.during(&step))?;
         let (publisher, _) = room.writer(None).await?;
         let mut writer = room.bus.begin_file(&publisher, name).await.during(&step)?;
         writer.write(body).await.during(&step)?;
@@ -333,6 +335,18 @@ async fn store(gate: &Gate, delivery: Delivery) -> Result<Option<Ack>, Failure> 
     }
 }
 
+/// Refuses a file whose first parts the room's retention would delete while the last ones are stored.
+fn check_fits(bytes: u64, retention: RoomRetention) -> Result<(), Failure> {
+    let entries = bytes.div_ceil(FILE_PART_BYTES as u64) + 1;
+    let RoomRetention { max_messages, max_bytes, .. } = retention;
+    // Encryption and the parts' records add less than a sixteenth.
+    if !(1..entries).contains(&max_messages) && !(1..bytes + bytes / 16).contains(&max_bytes) {
+        return Ok(());
+    }
+    let message = format!("the room's retention keeps less than this file, which takes {entries} messages");
+    Err(Failure::of_code(ErrorCode::Invalid, message).remedy("raise the limit with `unibusctl room update`"))
+}
+
 fn cut(text: &str) -> String {
     text.chars().take(200).collect()
 }
@@ -340,6 +354,14 @@ fn cut(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_is_refused_if_retention_would_cut_it() {
+        let fits = |max_messages, max_bytes| {
+            check_fits(3 << 20, RoomRetention { max_messages, max_bytes, ..RoomRetention::default() }).is_ok()
+        };
+        assert_eq!([fits(0, 0), fits(13, 4 << 20), fits(12, 0), fits(0, 3 << 20)], [true, true, false, false]);
+    }
 
     const NOW_MS: u64 = 1_577_836_800_000;
     const DATE: &str = "Wed, 01 Jan 2020 00:00:00 GMT";

@@ -6,6 +6,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use serde_json::json;
+use unibus_client::headers::{REACTION_TO, REPLY_TO, THREAD, TO};
 use unibus_client::{Ack, Message};
 use unibus_proto::limits::{
     BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
@@ -32,6 +33,8 @@ const KEY_BYTES_MAX: usize = 255;
 const MESSAGE: &str = "message-";
 /// Prefix of the bus's own headers, on which programs act.
 const RESERVED: &str = "unibus-";
+/// Headers with that prefix that any sender may set.
+const CONVERSATION: [&str; 4] = [THREAD, REPLY_TO, REACTION_TO, TO];
 /// The header of a message that names the token with which it was posted.
 pub const VIA: &str = "unibus-gate";
 
@@ -86,7 +89,7 @@ fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
     let mut headers = vec![Header { name: VIA.into(), value: token.into() }];
     for (name, value) in request {
         let Some(name) = name.as_str().strip_prefix(MESSAGE).filter(|name| !name.is_empty()) else { continue };
-        if name.starts_with(RESERVED) {
+        if name.starts_with(RESERVED) && !CONVERSATION.contains(&name) {
             return Err(Problem::invalid(format!(
                 "header {MESSAGE}{name}: names that begin with {RESERVED} are reserved"
             )));

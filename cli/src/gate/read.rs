@@ -87,7 +87,10 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
         return Ok(events(Reader { gate, token, room, follower, ready: VecDeque::new(), is_over: false }));
     }
     let wait = wait.unwrap_or_default().min(WAIT_MAX);
-    range(&gate, &room, from.unwrap_or(StartAt::Earliest), limit.unwrap_or(LIMIT) as usize, wait).await
+    let page = range(&gate, &room, from.unwrap_or(StartAt::Earliest), limit.unwrap_or(LIMIT) as usize, wait).await?;
+    // The token may have been withdrawn during the wait.
+    gate.authorize(&parts.headers, Verb::Subscribe, &room.subject)?;
+    Ok(page)
 }
 
 /// The room's cut and its explanation, if a position of an earlier history lies behind it.

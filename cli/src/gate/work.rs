@@ -79,8 +79,9 @@ pub async fn fetch(
     Path((room, name)): Path<(String, String)>,
     request: Request,
 ) -> Answered {
-    let (room, name) = named(&gate, request.headers(), &room, &name)?;
-    let mut options = Options::of(request.uri())?;
+    let (request, _) = request.into_parts();
+    let (room, name) = named(&gate, &request.headers, &room, &name)?;
+    let mut options = Options::of(&request.uri)?;
     let count = options.number("count", 1..=100)?.unwrap_or(1) as u32;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
     options.finish("count, wait")?;
@@ -100,6 +101,12 @@ pub async fn fetch(
             None => break (timeline, fetched.during(&step)?),
         }
     };
+    // The token may have been withdrawn during the wait.
+    if let Err(problem) = named(&gate, &request.headers, room.subject.as_str(), name.as_str()) {
+        // After a failure, the jobs are delivered again when their leases end.
+        drop(jobs(&room, name)?.settle(fetched, JobOutcome::Release).await);
+        return Err(problem);
+    }
     // The gate cannot tell whether its caller still works on a job, so it extends no lease.
     let messages: Vec<_> = fetched.into_iter().map(|job| describe_job(&job.detach())).collect();
     Ok(object("fetched", json!({ "messages": messages, "timeline": timeline })))

@@ -50,13 +50,7 @@ impl Room {
         }
         let publisher = self.writer(ttl).await?.0;
         if publisher.likes_many() && messages.len() > 1 {
-            let message = format!(
-                "{step}: found {} messages with one idempotency key, but an encrypted room allows only one message \
-                 per key",
-                messages.len()
-            );
-            return Err(Failure::of_code(ErrorCode::Invalid, message)
-                .remedy("post the messages one at a time, each with its own key"));
+            return self.publish_each(key, messages, ttl).await;
         }
         let sent = match &self.keys {
             Some(keys) => self.publish_noted(keys, &publisher, key, messages, ttl).await,
@@ -68,6 +62,19 @@ impl Room {
                           or leave the key out";
             if is_full { failure.remedy(remedy) } else { failure }
         })
+    }
+
+    /// Publishes messages one after another, each under a key of its own. A producer cannot repeat several encrypted
+    /// messages, because they differ each time.
+    async fn publish_each(&self, key: &str, messages: Vec<Message>, ttl: Option<Duration>) -> Result<Published> {
+        let mut all: Option<Published> = None;
+        for (number, message) in (1..).zip(messages) {
+            let published = self.publish_rest(format!("{key} line {number}"), vec![message], ttl).await;
+            let Published { first, last } =
+                published.map_err(|failure| if number > 1 { failure.partly() } else { failure })?;
+            all = Some(Published { first: all.map_or(first, |all| all.first), last });
+        }
+        Ok(all.expect("there is a message"))
     }
 
     async fn send_once(

@@ -46,6 +46,20 @@ fn messages_go_in_and_come_out() {
 }
 
 #[test]
+fn lines_under_one_key_are_stored_once_in_an_encrypted_room() {
+    let node = Node::start();
+    node.ok("room create chat");
+    let gate = Gate::start(&node, "");
+    let headers = [("idempotency-key", "many"), ("message-unibus-thread", "t")];
+
+    for is_duplicate in [false, true] {
+        let answer = gate.send("POST", "/rooms/chat?lines", &headers, b"a\nb\nc\n").json(200);
+        assert_eq!((&answer["count"], &answer["duplicate"]), (&3.into(), &is_duplicate.into()));
+    }
+    assert_eq!(node.ok("sub chat --from earliest --until-end --lines"), "a\nb\nc\n");
+}
+
+#[test]
 fn messages_with_a_time_to_live_are_gone_after_it() {
     let node = Node::start();
     node.ok("room create ops.log --plaintext");

@@ -10,6 +10,7 @@ use chacha20poly1305::aead::{Aead, KeyInit};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use prost::Message as _;
 use ring::digest;
+use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun};
 
 use crate::raw::publish::Receipt;
@@ -18,8 +19,6 @@ use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
 
-/// Bytes of a part before it is sealed; the last one may be shorter.
-const PART_BYTES: usize = 256 << 10;
 /// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
 const UNSETTLED_MAX: usize = 32;
 /// The header that marks messages that name a blob.
@@ -90,7 +89,7 @@ impl<P: Platform> Client<P> {
             ..Blob::default()
         };
         let publisher = self.publisher(room).open().await?;
-        let (held, waiting) = (BytesMut::with_capacity(2 * PART_BYTES), VecDeque::new());
+        let (held, waiting) = (BytesMut::with_capacity(2 * FILE_PART_BYTES), VecDeque::new());
         Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting })
     }
 
@@ -99,7 +98,7 @@ impl<P: Platform> Client<P> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
         let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is malformed")) };
         let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
-        if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(PART_BYTES as u64).max(1) {
+        if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(FILE_PART_BYTES as u64).max(1) {
             return Err(altered("its size does not match its number of parts"));
         }
         let download = Download::new(self.clone(), room.into(), blob.parts);
@@ -118,8 +117,8 @@ impl BlobWriter {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.blob.size += bytes.len() as u64;
         self.held.extend_from_slice(bytes);
-        while self.held.len() > PART_BYTES {
-            let part = self.held.split_to(PART_BYTES);
+        while self.held.len() > FILE_PART_BYTES {
+            let part = self.held.split_to(FILE_PART_BYTES);
             self.store(&part, false).await?;
         }
         Ok(())

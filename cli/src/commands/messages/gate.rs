@@ -39,6 +39,10 @@ fn add_token(
         )));
     }
     let failed = |error| Failure::local(format!("write {}: {error}", path.display()));
+    // The file itself is replaced, so commands that run at the same time take turns on its folder.
+    let real = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).map_err(failed)?;
+    let folder = fs::File::open(real.parent().unwrap_or(&real)).map_err(failed)?;
+    folder.lock().map_err(failed)?;
     let before = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(written) => written.to_string(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => format!("listen = \"{}\"\n", config::LISTEN),
@@ -78,6 +82,19 @@ fn mint() -> Zeroizing<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_that_run_at_once_keep_each_others_tokens() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = &dir.path().join("gate.toml");
+        let out = Output { json: true, out_tty: false, err_tty: false };
+        std::thread::scope(|scope| {
+            for name in ["a", "b", "c", "d", "e", "f"] {
+                scope.spawn(move || add_token(path, name, &["ops.>".parse().unwrap()], &[], out).unwrap());
+            }
+        });
+        assert_eq!(config::Config::load(path).unwrap().token.len(), 6);
+    }
 
     #[test]
     fn tokens_are_added_and_only_their_hash_is_kept() {

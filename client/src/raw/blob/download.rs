@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use unibus_proto::v1::{Delivery, PartRun, delivery};
 
-use super::{PART_BYTES, altered};
+use super::{FILE_PART_BYTES, altered};
 use crate::raw::rooms::RoomKey;
 use crate::transport::flight::FlightLimit;
 use crate::transport::platform::Platform;
@@ -50,7 +50,7 @@ impl<P: Platform> Download<P> {
         let Some(call) = self.calls.front_mut() else { return Ok(Vec::new()) };
         match (&mut call.answer).await.unwrap_or_else(|_| Err(Error::lost("blob: the runtime is shutting down"))) {
             Ok((parts, latency)) => {
-                self.limit.note_answer(call.parts_in_flight * PART_BYTES, latency);
+                self.limit.note_answer(call.parts_in_flight * FILE_PART_BYTES, latency);
                 self.calls.pop_front();
                 self.request_more();
                 Ok(parts)
@@ -65,7 +65,7 @@ impl<P: Platform> Download<P> {
     }
 
     fn request_more(&mut self) {
-        let allowed = self.limit.bytes() / PART_BYTES;
+        let allowed = self.limit.bytes() / FILE_PART_BYTES;
         let allowed = if self.limit.is_long_path() { allowed } else { allowed.min(SHORT_PATH_PARTS_MAX) };
         let mut parts_in_flight: usize = self.calls.iter().map(|call| call.run.count as usize).sum();
         while parts_in_flight < allowed
