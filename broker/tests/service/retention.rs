@@ -210,6 +210,12 @@ async fn after_its_time_to_live_nobody_gets_a_message() {
         });
         bodies.collect::<Vec<_>>()
     };
+    // A follower may apply the message after the leader has acknowledged it.
+    let group = alice.service.shards().group(shard_of(&room)).unwrap();
+    eventually("it is applied", || {
+        group.view(|machine| machine.room(id_of(&room)).is_some_and(|row| row.next_sequence == 2))
+    })
+    .await;
     assert_eq!(read(&alice).await, ["brief"]);
     let start = Some(StartFrom { from: Some(earliest()) });
     let (name, of) = (String::from("work"), Some(by_subject("ops.alarms")));
@@ -217,7 +223,6 @@ async fn after_its_time_to_live_nobody_gets_a_message() {
     alice.service.put_consumer(&alice.caller, put).await.unwrap();
 
     // Its space is freed, and whoever had not read it yet goes on as if it were no message.
-    let group = alice.service.shards().group(shard_of(&room)).unwrap();
     eventually("its time is over", || {
         group.view(|machine| machine.room(id_of(&room)).is_some_and(|row| row.floor == 2))
     })
