@@ -34,7 +34,7 @@ pub struct Receiver {
 /// The reason why a post was not accepted. It never quotes the URL, which is a secret for most chats.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The receiver takes no post for now, and wants at least this pause.
+    /// The receiver is unavailable. The next attempt must wait at least `pause`.
     Unavailable { why: String, pause: Duration },
     /// The receiver will never take this body.
     Rejected(StatusCode),

@@ -140,7 +140,8 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
     // The tasks are sent before the agent has ever run, and the agent's trust file pins only Ann.
     node.ok("--profile ann pub agent.scout.in 'from ann' && u --profile bob pub agent.scout.in 'from bob'");
     let mut scout = Host::start(&node, "scout");
-    let (first, second) = (scout.next(), scout.next());
+    let first = scout.next();
+    let second = scout.next();
     assert_eq!((&first["text"], &first["from_unverified"]), (&"from ann".into(), &Value::Null));
     assert_eq!((&second["from"], &second["from_unverified"]), (&"bob".into(), &true.into()));
     scout.ok("done", json!({ "id": second["id"], "reply": "for bob" }));
@@ -298,7 +299,8 @@ fn agents_take_the_tasks_of_their_rooms_and_answer_there() {
 fn no_task_is_hoarded_or_hidden() {
     let node = Node::start();
     node.ok("agent new scout && for task in one two three; do u pub agent.scout.in $task; done");
-    let (mut first, mut second) = (Host::start(&node, "scout"), Host::start(&node, "scout"));
+    let mut first = Host::start(&node, "scout");
+    let mut second = Host::start(&node, "scout");
 
     let taken = first.ok("inbox", json!({ "limit": "1" }));
     assert_eq!((&taken["messages"][0]["text"], &taken["more"]), (&"one".into(), &true.into()));

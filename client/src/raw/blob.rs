@@ -89,7 +89,8 @@ impl<P: Platform> Client<P> {
             ..Blob::default()
         };
         let publisher = self.publisher(room).open().await?;
-        let (held, waiting) = (BytesMut::with_capacity(2 * FILE_PART_BYTES), VecDeque::new());
+        let held = BytesMut::with_capacity(2 * FILE_PART_BYTES);
+        let waiting = VecDeque::new();
         Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting })
     }
 
