@@ -83,8 +83,11 @@ pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Entries of a consumer that are delivered and not acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
 /// Messages that may wait for a retry or for their key before a consumer delivers no new ones. Each may be a run of its
-/// own in the consumer's row, which every fetch and settlement rewrites.
+/// own in the consumer's row, which every fetch and settlement rewrites. Adjacent messages that wait for one key are a
+/// single run, and count as one.
 pub const WAITING_MAX: u32 = 1_024;
+/// Messages that may wait for their keys in such runs before a consumer delivers no new ones.
+pub const QUEUED_MAX: u32 = 1_000_000;
 /// Shortest time that a consumer may give its workers to acknowledge a message.
 pub const ACK_WAIT_MS_MIN: u64 = 1_000;
 /// Longest time that a consumer may give its workers to acknowledge a message.

@@ -46,7 +46,7 @@ fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, Strin
         at = end(run);
     }
     // Dead entries that are tried again add to those that are held or wait.
-    let is_within = unacked.count(false) <= UNACKED_MAX + WAITING_MAX + DEAD_MAX
+    let is_within = unacked.in_hand() + unacked.waiting_places() <= UNACKED_MAX + WAITING_MAX + DEAD_MAX
         && unacked.count(true) <= DEAD_MAX
         && dead::count(row.dead) <= DEAD_LETTERS_MAX;
     ensure(is_within, || "more is unacknowledged or dead than may be".into())?;

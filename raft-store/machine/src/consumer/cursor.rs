@@ -1,12 +1,12 @@
 //! The deliveries of one consumer: which entries it hands out next, and what a settlement does to them.
 
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, RETRY_MS_MAX, WAITING_MAX};
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX, WAITING_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
 
-use super::unacked::{Unacked, end};
+use super::unacked::{QUEUED_DUE_MS, Unacked, end};
 use super::{dead, in_order};
 use crate::fields::invalid;
 use crate::mutants;
@@ -113,7 +113,7 @@ impl Cursor {
 
     /// True if few enough entries wait for another delivery.
     fn takes_new(&self) -> bool {
-        self.unacked.waiting() < WAITING_MAX
+        self.unacked.waiting_places() < WAITING_MAX && self.unacked.waiting() < QUEUED_MAX
     }
 
     /// True if this fetch hands out new entries first. If entries that fail again and again always went
@@ -245,7 +245,8 @@ impl Cursor {
         }
         let mut taken = in_order::unfinished(self.unacked.runs());
         let mut count = 0;
-        let mut may_wait = WAITING_MAX - self.unacked.waiting();
+        let mut may_wait = WAITING_MAX - self.unacked.waiting_places();
+        let due_ms = if self.has_shelves { QUEUED_DUE_MS } else { self.now };
         for sequence in (self.row.next_sequence..).take(there as usize) {
             let Some(key) = in_order::key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else { break };
             self.row.next_sequence += 1;
@@ -253,10 +254,11 @@ impl Cursor {
                 self.hand_out(sequence, 1, 1, key, out);
                 count += 1;
             } else {
-                let run =
-                    UnackedRun { first_sequence: sequence, count: 1, due_ms: self.now, key, ..Default::default() };
+                let run = UnackedRun { first_sequence: sequence, count: 1, due_ms, key, ..Default::default() };
+                let runs_before = self.unacked.runs().len();
                 self.unacked.put(UnackedRun { waits: true, ..run });
-                may_wait -= 1;
+                let has_joined = self.has_shelves && self.unacked.runs().len() == runs_before;
+                may_wait -= u32::from(!has_joined);
             }
         }
         count
@@ -294,7 +296,7 @@ impl Cursor {
         let end = first.saturating_add(count.max(1).into());
         match settlement.outcome() {
             Outcome::Ack if mutants::is(mutants::ACK_FORGOTTEN) => {}
-            Outcome::Ack => drop(self.unacked.take(first, end)),
+            Outcome::Ack => self.unacked.acknowledge(first, end),
             Outcome::Nak => self.change(first, end, |cursor, run| cursor.again(run, delay_ms, waits)),
             Outcome::Term => {
                 self.give_up(first, end, waits);
@@ -320,7 +322,7 @@ impl Cursor {
 
     /// Changes entries, which then belong to no fetch any more.
     fn change(&mut self, from: u64, to: u64, change: impl Fn(&Self, UnackedRun) -> UnackedRun) {
-        for run in self.unacked.take(from, to) {
+        for run in self.unacked.take_unqueued(from, to) {
             let run = change(self, UnackedRun { fetch_id: 0, unconfirmed: false, ..run });
             self.unacked.put(run);
         }

@@ -134,7 +134,7 @@ pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cur
         cursor.row.failures.push(failure);
     }
 
-    let space = WAITING_MAX.saturating_sub(cursor.unacked.waiting()) as usize;
+    let space = WAITING_MAX.saturating_sub(cursor.unacked.waiting_places()) as usize;
     for (sequence, revived) in Shelf::Revived.take(rows, (id, &mut cursor.row.revived), ALL, space) {
         let run = UnackedRun { first_sequence: sequence, count: 1, key: revived.key, ..UnackedRun::default() };
         if !mutants::is(mutants::REVIVED_DROPPED) {

@@ -7,6 +7,15 @@ use unibus_proto::row::UnackedRun;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Unacked(Vec<UnackedRun>);
 
+/// The due time of entries that were never handed out, and wait only for their key. It is the same for all of them, so
+/// that adjacent ones form one run.
+pub(crate) const QUEUED_DUE_MS: u64 = 1;
+
+/// True if a run waits only for its key. No settlement may split it, or the row could grow to a run for each entry.
+pub(crate) fn is_queued(run: &UnackedRun) -> bool {
+    run.waits && run.due_ms == QUEUED_DUE_MS
+}
+
 /// One past a run's last entry.
 pub(crate) fn end(run: &UnackedRun) -> u64 {
     run.first_sequence + u64::from(run.count)
@@ -47,6 +56,11 @@ impl Unacked {
         self.0.iter().filter(|run| run.waits).map(|run| run.count).sum()
     }
 
+    /// Like [`waiting`](Self::waiting), but a run that waits only for its key counts as one.
+    pub fn waiting_places(&self) -> u32 {
+        self.0.iter().filter(|run| run.waits).map(|run| if is_queued(run) { 1 } else { run.count }).sum()
+    }
+
     /// The number of entries that a worker holds, or held until its time ran out.
     pub fn in_hand(&self) -> u32 {
         self.count(false) - self.waiting()
@@ -61,6 +75,20 @@ impl Unacked {
         let after = cut.last().and_then(|run| part(run, to, u64::MAX));
         self.0.splice(first..last, before.into_iter().chain(after));
         cut.iter().filter_map(|run| part(run, from, to)).collect()
+    }
+
+    /// Removes acknowledged entries, unless they lie in the middle of a run that waits only for its key.
+    pub fn acknowledge(&mut self, from: u64, to: u64) {
+        if !self.find(from).is_some_and(|run| is_queued(run) && run.first_sequence < from && to < end(run)) {
+            self.take(from, to);
+        }
+    }
+
+    /// Like [`take`](Self::take), but leaves the entries that wait only for their key.
+    pub fn take_unqueued(&mut self, from: u64, to: u64) -> Vec<UnackedRun> {
+        let mut taken = self.take(from, to);
+        taken.extract_if(.., |run| is_queued(run)).for_each(|run| self.put(run));
+        taken
     }
 
     /// Adds a run of entries that are in no other run.

@@ -32,6 +32,8 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
     let cursor = Cursor::of(row, 0);
     let runs = cursor.unacked.runs();
     let revived = dead::count(cursor.row.revived);
+    // Entries that wait only for their key have a nominal due time.
+    let retry_at_ms = |run: &UnackedRun| run.due_ms.max(cursor.row.created_ms);
     let unfinished = runs.iter().find(|run| !run.dead).map_or(cursor.row.next_sequence, |run| run.first_sequence);
     Consumer {
         name: id.name.to_string(),
@@ -45,7 +47,7 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
         created_ms: cursor.row.created_ms,
         settings: Some(cursor.settings),
         waiting: cursor.unacked.waiting() + revived,
-        retry_at_ms: runs.iter().filter(|run| run.waits).map(|run| run.due_ms).min().unwrap_or(0),
+        retry_at_ms: runs.iter().filter(|run| run.waits).map(retry_at_ms).min().unwrap_or(0),
         paused: cursor.row.paused,
         key_header: cursor.row.key_header,
         shared_with: cursor.row.shared_with,
@@ -152,7 +154,7 @@ impl<R: Rows> Machine<R> {
             State::Dead
         } else if let Some(run) = run {
             answer.deliveries = run.deliveries;
-            answer.due_ms = run.due_ms;
+            answer.due_ms = run.due_ms.max(row.created_ms);
             let has_key = |other: &&UnackedRun| run.key != 0 && other.key == run.key && !other.dead;
             let first_of_key = row.unacked.iter().find(has_key).map(|first| first.first_sequence);
             match first_of_key.filter(|first| *first < sequence) {

@@ -557,38 +557,50 @@ fn messages_with_the_same_key_come_one_after_another() {
     );
 }
 
-#[test]
-fn one_key_holds_up_others_only_when_a_thousand_of_it_wait() {
+/// A shard whose consumer has looked at as many of `keys` as it will, and the entries that it has handed out.
+fn looked_at(keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
     let alice = Person::new("alice");
-    let mut log = shard(&alice, 0);
-    for first in (1..1_200).step_by(100) {
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    for first in (1..keys.len() as u64).step_by(100) {
         log.publish(alice.group(ROOM, "p", first, &vec!["job"; 100]));
     }
     put_in_order(&mut log, ConsumerSettings::default());
-    let keys = |log: &Log, key| {
-        let first_sequence = consumer(log).next_sequence;
-        Some(EntryKeys { header: "host".into(), first_sequence, hashes: vec![key; 256] })
-    };
-    let fetch = |log: &mut Log, key| {
-        let keys = keys(log, key);
-        handed_out(
-            log,
-            Command::ConsumerFetch(ConsumerFetch {
-                consumer: which("alice", "work"),
-                count_max: 2,
-                keys,
-                ..Default::default()
-            }),
-        )
-    };
-    assert_eq!(fetch(&mut log, 7), [(1, 1)]);
+    let mut handed = Vec::new();
     while ready_ms(&log) == 0 {
-        assert_eq!(fetch(&mut log, 7), []);
+        let first_sequence = consumer(&log).next_sequence;
+        let hashes = keys.iter().skip(first_sequence as usize - 1).take(256).copied().collect();
+        let keys = Some(EntryKeys { header: "host".into(), first_sequence, hashes });
+        let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys, fetch_id: 0 };
+        log.at_ms += 1;
+        handed.extend(handed_out(&mut log, Command::ConsumerFetch(fetch)));
     }
-    assert_eq!((consumer(&log).waiting, consumer(&log).next_sequence), (1_024, 1_026));
-    assert_eq!(fetch(&mut log, 8), []);
+    (log, handed)
+}
+
+#[test]
+fn thousands_of_messages_behind_one_key_hold_up_no_other_key() {
+    let keys = [vec![7; 2_999], vec![8]].concat();
+    let (mut log, handed) = looked_at(&keys);
+    assert_eq!(handed, [(1, 1), (3_000, 1)]);
+    assert_eq!(consumer(&log).waiting, 2_998);
+
+    settle(&mut log, 200, 100, Outcome::Ack);
+    settle(&mut log, 400, 100, Outcome::Term);
+    assert_eq!(consumer(&log).waiting, 2_998, "nothing splits the messages that no worker has had");
+    settle(&mut log, 1, 100, Outcome::Ack);
+    assert_eq!(fetch_in_order(&mut log, 9, &[]), [(101, 1)], "the first ones can be skipped");
+}
+
+#[test]
+fn messages_that_wait_apart_from_each_other_hold_up_new_ones_at_a_thousand() {
+    let keys: Vec<u64> = (0..1_200).map(|at| if at < 1_026 { 7 + at % 2 } else { 9 }).collect();
+    let (mut log, handed) = looked_at(&keys);
+    assert_eq!(handed, [(1, 1), (2, 1)]);
+    assert_eq!((consumer(&log).waiting, consumer(&log).next_sequence), (1_024, 1_027));
+
     settle(&mut log, 1, 1, Outcome::Ack);
-    assert_eq!(fetch(&mut log, 8), [(2, 1), (1_026, 1)]);
+    assert_eq!(fetch_in_order(&mut log, 2, &keys), [(3, 1), (1_027, 1)]);
 }
 
 #[test]

@@ -121,7 +121,7 @@ fn obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
         Some(format!("the consumer is paused. To resume it: unibusctl consumer resume {named}"))
     } else if is_new && consumer.waiting >= WAITING_MAX {
         Some(format!(
-            "{} messages wait for a retry or for their key, which holds back new ones",
+            "{} messages wait for a retry or for their key, which can hold back new ones",
             thousands(consumer.waiting.into())
         ))
     } else if is_new && consumer.unacked - consumer.waiting >= unacked_max {
