@@ -72,6 +72,7 @@ impl Run {
     async fn outcome(&self, id: NodeId) -> Outcome {
         let cluster = &self.cluster;
         let (mut waited, mut together, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+        let mut has_run = false;
         let mut has_joined = false;
         while waited < WAIT_MAX && together < DECIDED && ready < SETTLED {
             let reasons = |id: NodeId| cluster.node(id).map(|node| node.not_ready());
@@ -81,7 +82,9 @@ impl Run {
                 // A copy that is refused only at a later start has written a second history with the others.
                 return if has_joined { Outcome::Conflict } else { Outcome::Refused };
             }
-            has_joined |= reasons(id).is_some_and(|reasons| reasons.is_empty());
+            // A copy that ran unrefused until another fault ended it may have voted, although it never became ready.
+            has_joined |= reasons(id).map_or(has_run, |reasons| reasons.is_empty());
+            has_run |= reasons(id).is_some();
             if says("conflict") {
                 return Outcome::Conflict;
             }

@@ -149,20 +149,7 @@ impl<'a> Scene<'a> {
     /// Publishes with a new program, and returns the message as nodes show it.
     async fn said(&self, client: &Client<SimPlatform>, to: &Subject, text: &'static str) -> Played<Received> {
         say(client, diskless(client), to, text).await?;
-        self.last(to).await
-    }
-
-    async fn last(&self, of: &Subject) -> Played<Received> {
-        let filter = of.as_str().parse().expect("a subject is a filter");
-        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        let mut items = self.admin.subscribe(&filter, Start::Earliest, options).await?;
-        let mut last = None;
-        while let Some(item) = items.next().await {
-            if let Item::Message(message) = item? {
-                last = Some(message);
-            }
-        }
-        last.ok_or_else(|| Failure(format!("{of} has no message")))
+        newest(&self.admin, to).await
     }
 
     fn room(&self) -> Option<RoomRef> {
@@ -220,7 +207,7 @@ impl<'a> Scene<'a> {
         self.liar.tell("GetKeyring", move |answer: &mut GetKeyringResponse| answer.keyring = Some(planted.clone()));
         let (said, puts) = self.attempt(diskless(&self.alice), &self.subject).await;
         said?;
-        let used = self.keyring_of(&self.last(&self.subject).await?).await?.keyring;
+        let used = self.keyring_of(&newest(&self.admin, &self.subject).await?).await?.keyring;
         let is_own = puts.iter().any(|put| put.keyring == used);
         self.count(LIE, is_own && !is_wrapped(&puts, self.eve.identity().device_id()), || {
             "a planted keyring: alice has sealed under it, or wrapped her own for eve".into()
@@ -492,7 +479,7 @@ impl<'a> Scene<'a> {
         self.count(HONEST, named == expected, || format!("readers of letters: found {named:?}, expected carol"))?;
 
         say(&self.admin, writer, &mixed, "in both ways").await?;
-        let message = self.last(&mixed).await?;
+        let message = newest(&self.admin, &mixed).await?;
         let found = text(&carols, without_keyring(&message)).await?;
         self.count(HONEST, found.is_ok(), || format!("a reader of letters: {found:?}"))?;
         let found = text(&diskless(&self.bob), message).await?;
@@ -515,6 +502,20 @@ impl<'a> Scene<'a> {
         let is_refused = is_told.load(Ordering::Relaxed) && !matches!(found, Ok(Ok(_)));
         self.count(LIE, is_refused, || format!("a wrap as a letter: {found:?}"))
     }
+}
+
+/// The newest message of a room.
+pub(super) async fn newest(client: &Client<SimPlatform>, of: &Subject) -> Played<Received> {
+    let filter = of.as_str().parse().expect("a subject is a filter");
+    let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
+    let mut items = client.subscribe(&filter, Start::Earliest, options).await?;
+    let mut last = None;
+    while let Some(item) = items.next().await {
+        if let Item::Message(message) = item? {
+            last = Some(message);
+        }
+    }
+    last.ok_or_else(|| Failure(format!("{of} has no message")))
 }
 
 pub(super) fn subject(text: &str) -> Subject {

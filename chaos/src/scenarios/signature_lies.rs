@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_client::e2e::{InvitationTerms, Refusal, Sealer, Trust};
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Received};
 use unibus_proto::files::{Identity, InvitationToken};
 use unibus_proto::id::RoomId;
 use unibus_proto::message_signature::Content;
@@ -18,7 +18,7 @@ use unibus_proto::v1::{
     RoomRole, RosterEntry, RosterEvent, Signed,
 };
 
-use super::keyring_lies::{Failure, Played, diskless, say, sign_up, somebody, subject, text};
+use super::keyring_lies::{Failure, Played, diskless, newest, say, sign_up, somebody, subject, text};
 use super::lies::invent_roster;
 use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
@@ -93,20 +93,6 @@ impl Scene<'_> {
         self.found_out(lie, found.as_ref().is_err_and(|error| error.code == code), &found)
     }
 
-    /// The newest message of a room, as honest nodes show it.
-    async fn last(&self, of: &Subject) -> Played<Received> {
-        let filter = of.as_str().parse().expect("a subject is a filter");
-        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        let mut items = self.admin.subscribe(&filter, Start::Earliest, options).await?;
-        let mut last = None;
-        while let Some(item) = items.next().await {
-            if let Item::Message(message) = item? {
-                last = Some(message);
-            }
-        }
-        last.ok_or_else(|| Failure(format!("{of} has no message")))
-    }
-
     /// A message with a valid signature of another identity.
     fn signed_by(&self, signer: &Identity, message: &Received) -> Received {
         let cluster = self.bob.cluster_id();
@@ -125,8 +111,8 @@ impl Scene<'_> {
         self.bob.add_member(&other, &self.alice.identity().handle, RoomRole::Reader).await?;
         say(&self.bob, diskless(&self.bob), &other, "elsewhere").await?;
         say(&self.bob, diskless(&self.bob), room, "1.4.2").await?;
-        let elsewhere = self.last(&other).await?;
-        let true_one = self.last(room).await?;
+        let elsewhere = newest(&self.admin, &other).await?;
+        let true_one = newest(&self.admin, room).await?;
         let program = diskless(&self.alice);
         honest(text(&program, true_one.clone()).await?, "1.4.2")?;
 
@@ -165,7 +151,7 @@ impl Scene<'_> {
     async fn about_the_room(&self, room: &Subject) -> Played {
         let stored = diskless(&self.alice);
         let trust = Trust::parse(&stored.export_trust().await?.to_text())?;
-        let stripped = Received { headers: Vec::new(), ..self.last(room).await? };
+        let stripped = Received { headers: Vec::new(), ..newest(&self.admin, room).await? };
         let programs = || [stored.fork(), diskless(&self.alice).trusting(trust.clone())];
 
         for program in programs() {
@@ -187,7 +173,7 @@ impl Scene<'_> {
             answer.room.iter_mut().for_each(|room| room.policy = Some(STORED));
         });
         let publisher = self.alice.publisher(room).open().await?;
-        let replayed = self.last(room).await?;
+        let replayed = newest(&self.admin, room).await?;
         let found = publisher.send(unibus_client::Message { headers: replayed.headers, body: replayed.body }).await;
         self.fails("a publisher with the signature of another member", ErrorCode::Invalid, found)
     }
@@ -222,7 +208,7 @@ impl Scene<'_> {
 
         let joined = diskless(&carol).join_rooms(&token).await?;
         say(&carol, diskless(&carol).trusting(joined.trust), &room, "hello").await?;
-        honest(text(&diskless(&self.alice), self.last(&room).await?).await?, "hello")?;
+        honest(text(&diskless(&self.alice), newest(&self.admin, &room).await?).await?, "hello")?;
         Box::pin(self.about_the_invitee(&room, &inviter, &mallory, &nodes_token)).await
     }
 
