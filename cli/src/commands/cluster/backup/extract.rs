@@ -78,6 +78,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         }
     };
 
+    if policy.sign {
+        out.talk(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
+    }
     let members = if args.with_members { members::add(&client, &saved, new).await? } else { Members::default() };
     report(args, Counts { unreadable: unreadable.len() as u64, ..counts }, &members, out)
 }

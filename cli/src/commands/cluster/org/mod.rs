@@ -39,6 +39,9 @@ pub async fn export(all_settings: bool, global: &Global, out: Output) -> Result<
     let text = toml::to_string(&org).map_err(|error| Failure::local(error.to_string()))?;
     let me = &client.identity().handle;
     out.line(&format!("# Rooms that {me} may read, and the consumers of {me}.\n\n{}", text.trim_end()))?;
+    if client.policy().await.is_ok_and(|policy| policy.forbids_plaintext) {
+        out.talk("note: the file omits the cluster's policy against plaintext; see `unibusctl policy show`");
+    }
     out.hint("next: unibusctl apply FILE --dry-run");
     Ok(())
 }
