@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use unibus_client::{ErrorCode, Unibus};
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
 
@@ -48,6 +49,19 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
     if let Some(found) = found {
         let message = format!("{step}: found {found}, expected an encrypted room of {agent} and {user} alone");
         return Err(Failure::local(message).remedy(format!("ask its admin to run: unibusctl room remove {subject}")));
+    }
+
+    // A user with a new key could not read the answers.
+    for member in &members {
+        let handle = member.user.parse().map_err(|error| Failure::local(format!("{step}: {error}")))?;
+        let current = bus.client().user(&handle).await.during(&step)?;
+        if member.key_fingerprint != sha256(&current.user_key)[..] {
+            let message = format!("{step}: the key of {handle} was replaced after the room was created");
+            return Err(Failure::local(message).remedy(format!(
+                "as {agent}, run `unibusctl device verify` for a device of {handle}; then a cluster admin runs: \
+                 unibusctl room remove {subject}"
+            )));
+        }
     }
 
     for name in [agent, user] {

@@ -24,12 +24,19 @@ pub const OUTCOME: &str = "unibus-outcome";
 pub const LATER: &str = "later";
 /// The agent has given the task up.
 pub const FAILED: &str = "failed";
+/// The header of a reply that names its task, as `ROOM/SEQUENCE`.
+pub const TASK: &str = "unibus-task";
 /// The fields of a message in JSON.
 const FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];
 
 /// The value of a message's header [`OUTCOME`].
 pub fn outcome_of(message: &Received) -> Option<&str> {
     message.headers.iter().find(|header| header.name == OUTCOME).map(|header| header.value.as_str())
+}
+
+/// The value of a message's header [`TASK`].
+pub fn answered_task(message: &Received) -> Option<&str> {
+    message.headers.iter().find(|header| header.name == TASK).map(|header| header.value.as_str())
 }
 
 /// The rooms of an agent.
@@ -73,10 +80,14 @@ impl Place {
     }
 }
 
-/// Returns whether a subject is that of one of the rooms above.
-pub fn is_of_an_agent(subject: &str) -> bool {
-    let place = subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')).map(|(_, place)| place);
-    place.is_some_and(|place| place.starts_with("to.") || Place::ALL.iter().any(|known| known.as_str() == place))
+/// Returns whether an agent takes tasks from a room, beside its inbox. Of the rooms above, these are only the rooms for
+/// its own answers, in which users can follow up.
+pub fn is_shared_with(agent: &str, subject: &str) -> bool {
+    match subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) {
+        Some((owner, place)) if place.starts_with("to.") => owner == agent,
+        Some((_, place)) => Place::ALL.iter().all(|known| known.as_str() != place),
+        None => true,
+    }
 }
 
 /// A message between agents.

@@ -17,6 +17,8 @@ fn a_cluster_that_forbids_plaintext_is_still_checked_and_measured() {
     for apply in ["unibusctl apply org.toml --dry-run 2>&1", "unibusctl apply org.toml 2>&1"] {
         assert!(dev.ok(&format!("{apply}; [ $? = 3 ]")).contains("forbids plaintext rooms"));
     }
+    assert!(dev.fails("unibusctl agent new clerk --plaintext", &[4]).contains("omit --plaintext"));
+    assert!(!dev.ok("unibusctl user list; ls").contains("clerk"));
     dev.ok("unibusctl room create public.news --plaintext && unibusctl pub earlier still-works");
 
     dev.ok("unibusctl check --warn 60s --critical 60s");

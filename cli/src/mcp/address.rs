@@ -23,11 +23,13 @@ pub async fn of_answer(
     let Envelope { thread, reply_to, .. } = Envelope::of(task);
     let step = format!("reply to {}/{}", place.subject, place.sequence);
     let room = bus.room(place.subject.as_str()).await.during(&step)?;
-    if place.subject != *inbox {
-        if room.room_id != task.room_id.to_bytes() {
-            let message = format!("{step}: the task's room was removed, and another has its subject; nothing was sent");
-            return Err(Failure::of_code(ErrorCode::RoomClosed, message).remedy("drop the task"));
-        }
+    let is_shared = place.subject != *inbox;
+    if is_shared && room.room_id != task.room_id.to_bytes() {
+        let message = format!("{step}: the task's room was removed, and another has its subject; nothing was sent");
+        return Err(Failure::of_code(ErrorCode::RoomClosed, message).remedy("drop the task"));
+    }
+    // In a work queue, the answer would be a job for the other workers.
+    if is_shared && !room.until_acked {
         let message = Envelope { thread, ..answer }.to_readable_message();
         let message = message.header(headers::REPLY_TO, place.sequence.to_string()).header(headers::TO, &*task.user);
         return Ok((place.subject.clone(), message));
@@ -36,6 +38,7 @@ pub async fn of_answer(
     let agent = bus.identity().handle.as_str();
     let private = answers::subject(agent, &task.user);
     let wanted = match reply_to {
+        _ if is_shared => None,
         Some(wanted) if private.as_ref().is_ok_and(|private| *private == wanted) => None,
         Some(wanted) => is_open_to(bus, &wanted, &task.user).await?.then_some(wanted),
         None => inbox_of(bus, &task.user, is_encrypted(&room)).await?,
@@ -44,7 +47,7 @@ pub async fn of_answer(
         return Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()));
     }
     answers::ensure(bus, agent, &task.user).await?;
-    let thread = thread.or_else(|| Some(format!("{inbox}/{}", place.sequence)));
+    let thread = thread.or_else(|| Some(format!("{}/{}", place.subject, place.sequence)));
     Ok((private?, Envelope { thread, ..answer }.to_readable_message()))
 }
 
@@ -52,10 +55,14 @@ fn is_encrypted(room: &Room) -> bool {
     room.policy.is_some_and(|policy| policy.encrypt)
 }
 
-/// False if only members write to a room, and a user is none. Such a user must not make the agent speak there.
+/// False if the room is missing, or if only members write to it and a user is none. Such a user must not make the agent
+/// speak there.
 async fn is_open_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool> {
     let step = format!("look at the room for the answer, {subject}");
-    let room = bus.room(subject.as_str()).await.during(&step)?;
+    let room = match bus.room(subject.as_str()).await {
+        Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => return Ok(false),
+        found => found.during(&step)?,
+    };
     if room.guests || !room.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
         return Ok(true);
     }

@@ -8,16 +8,17 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde_json::Value;
-use unibus_client::{JobOutcome, Jobs, LeasedJob, Received, Unibus};
+use unibus_client::{Job, JobOutcome, Jobs, LeasedJob, Received, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use super::letter::{fitting, show};
 use super::sources::{Batch, LISTING_LIFETIME, Sources};
-use crate::envelope::Envelope;
+use super::task_id::TaskId;
+use crate::envelope::{Envelope, answered_task};
 use crate::exit::{Failure, Result};
-use crate::parse::MessagePlace;
 use crate::session::During;
+use crate::stored;
 
 /// Tasks that are searched for an answer in order to finish it: the most that one fetch returns.
 const SEARCHED_MAX: u32 = 256;
@@ -39,11 +40,28 @@ pub struct Inbox {
 #[derive(Default)]
 struct State {
     /// The tasks that were shown to the model, which has not finished them.
-    held: BTreeMap<Key, Held>,
+    held: BTreeMap<TaskId, Held>,
+    /// Places at which the model was shown more than one task.
+    reused: BTreeSet<Key>,
     /// Conversations whose answer a call waits for.
     awaited: BTreeSet<String>,
     /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
     answered: BTreeMap<Key, u64>,
+}
+
+impl State {
+    /// The id under which a task is shown. It differs from the id of every other task that the model is working on.
+    fn id_of(&mut self, room: &Subject, message: &Received) -> TaskId {
+        let plain = TaskId { room: room.clone(), sequence: message.sequence.0, time_ms: None };
+        let key = (room.clone(), message.sequence.0);
+        let is_same = |held: &Received| held.room_id == message.room_id && held.time_ms == message.time_ms;
+        match self.held.get(&plain).map(|held| is_same(&held.job.message)) {
+            Some(true) => return plain,
+            Some(false) => drop(self.reused.insert(key.clone())),
+            None => {}
+        }
+        TaskId { time_ms: self.reused.contains(&key).then_some(message.time_ms), ..plain }
+    }
 }
 
 struct Held {
@@ -146,6 +164,8 @@ impl Inbox {
             let waiting = batches.iter_mut().filter(|batch| !batch.leased.is_empty());
             let Some(batch) = waiting.min_by_key(|batch| batch.leased[0].message.time_ms) else { break };
             let mut task = show(&batch.leased[0].message, None, 0);
+            let id = state.id_of(&batch.room, &batch.leased[0].message);
+            task["id"] = id.to_string().into();
             if batch.leased[0].deliveries > 1 {
                 task["deliveries"] = batch.leased[0].deliveries.into();
             }
@@ -155,45 +175,60 @@ impl Inbox {
                 break;
             }
             let job = batch.leased.remove(0);
-            let key = (batch.room.clone(), job.message.sequence.0);
-            state.held.insert(key, Held { job, jobs: batch.jobs.clone(), call: call.clone() });
+            state.held.insert(id, Held { job, jobs: batch.jobs.clone(), call: call.clone() });
         }
         Taken { shown, has_more: batches.iter().any(|batch| !batch.leased.is_empty()) }
     }
 
-    /// The ids of the tasks that were shown by other calls, and are not finished. Forgets those of rooms that the agent
-    /// has lost.
-    pub async fn unfinished(&self, call: &RequestId) -> Vec<String> {
+    /// The ids of the tasks that were shown and are not finished, in the rooms that the agent still has.
+    pub async fn unfinished(&self) -> Vec<String> {
         let rooms = self.sources.current().await.ok();
-        let mut state = self.state.lock();
-        state.held.retain(|(room, _), _| rooms.as_ref().is_none_or(|rooms| rooms.contains_key(room)));
-        let earlier = state.held.iter().filter(|(_, held)| held.call != *call);
-        earlier.map(|((room, sequence), _)| format!("{room}/{sequence}")).collect()
+        let state = self.state.lock();
+        let open = state.held.keys().filter(|id| rooms.as_ref().is_none_or(|rooms| rooms.contains_key(&id.room)));
+        open.map(TaskId::to_string).collect()
     }
 
-    /// The message of a task that the model is working on.
-    pub fn task(&self, place: &MessagePlace) -> Option<Received> {
-        let key = (place.subject.clone(), place.sequence);
-        self.state.lock().held.get(&key).map(|held| held.job.message.clone())
+    /// A task that the model is working on.
+    pub fn held(&self, id: &TaskId) -> Option<Job> {
+        self.state.lock().held.get(id).map(|held| Job::clone(&held.job))
     }
 
-    /// The consumer that delivers the message at a place; an error if the agent takes no tasks from that room.
-    pub async fn consumer_of(&self, MessagePlace { subject, sequence }: &MessagePlace) -> Result<Jobs> {
-        self.sources.current().await?.remove(subject).ok_or_else(|| {
-            Failure::usage(format!("id: {subject}/{sequence} is not a message in your inbox"))
-                .remedy("inbox shows their ids")
+    /// The message of a task, also if it was finished before or another program has shown it.
+    pub async fn message(&self, id: &TaskId) -> Result<Received> {
+        if let Some(job) = self.held(id) {
+            return Ok(job.message);
+        }
+        let step = format!("find task {id}");
+        let message = stored::message(&self.bus, &id.place(), &step).await?.into_message().during(&step)?;
+        let is_reused = || self.state.lock().reused.contains(&(id.room.clone(), id.sequence));
+        if id.time_ms.map_or_else(is_reused, |time_ms| time_ms != message.time_ms) {
+            let why = format!("{step}: a restore or a new room has put another message in its place; nothing was done");
+            return Err(Failure::local(why).remedy("drop the task"));
+        }
+        Ok(message)
+    }
+
+    /// The consumer that delivers a task; an error if the agent takes no tasks from that room.
+    pub async fn consumer_of(&self, id: &TaskId) -> Result<Jobs> {
+        self.sources.current().await?.remove(&id.room).ok_or_else(|| {
+            Failure::usage(format!("id: {id} is not a message in your inbox")).remedy("inbox shows their ids")
         })
     }
 
     /// Reports the result of a task to its consumer.
-    pub async fn settle(&self, jobs: &Jobs, place: &MessagePlace, outcome: JobOutcome) -> Result<()> {
-        let held = self.state.lock().held.remove(&(place.subject.clone(), place.sequence));
+    pub async fn settle(&self, jobs: &Jobs, id: &TaskId, outcome: JobOutcome) -> Result<()> {
+        let held = self.state.lock().held.remove(id);
         let settled = match held {
             Some(held) => held.jobs.settle(vec![held.job], outcome).await,
             // The model may have got the task from an earlier program.
-            None => jobs.settle_sequences(vec![Sequence(place.sequence)], outcome).await,
+            None => {
+                if id.time_ms.is_some() || self.state.lock().reused.contains(&(id.room.clone(), id.sequence)) {
+                    self.message(id).await?;
+                }
+                jobs.settle_sequences(vec![Sequence(id.sequence)], outcome).await
+            }
         };
-        settled.during(format!("finish {}/{}", place.subject, place.sequence))
+        settled.during(format!("finish {id}"))
     }
 
     /// Reserves the answers of a conversation for the caller until the result is dropped.
@@ -202,9 +237,9 @@ impl Inbox {
         Awaited(self, thread.to_owned())
     }
 
-    /// Waits for the first message of a conversation in some rooms, each from a sequence on. It reads the rooms beside
-    /// their consumers, so that no task waits here meanwhile.
-    pub async fn answer(&self, thread: &str, starts: &BTreeMap<Subject, u64>) -> Result<Received> {
+    /// Waits for the answer to a question in some rooms, each from a sequence on: the first message of its conversation
+    /// that answers no other. It reads the rooms beside their consumers, so that no task waits here meanwhile.
+    pub async fn answer(&self, thread: &str, question: &str, starts: &BTreeMap<Subject, u64>) -> Result<Received> {
         const STEP: &str = "wait for the answer";
         let mut rooms = Vec::new();
         for (room, start) in starts {
@@ -216,7 +251,9 @@ impl Inbox {
                 Err(error) if error.refusal().is_some() => continue,
                 message => message.during(STEP)?,
             };
-            if self.is_for_agent(&message) && Envelope::of(&message).thread.as_deref() == Some(thread) {
+            let is_in_thread = Envelope::of(&message).thread.as_deref() == Some(thread);
+            let answers_other = answered_task(&message).is_some_and(|task| task != question);
+            if self.is_for_agent(&message) && is_in_thread && !answers_other {
                 return Ok(message);
             }
         }

@@ -9,6 +9,7 @@ mod files;
 mod inbox;
 mod letter;
 mod sources;
+mod task_id;
 mod tools;
 
 use std::sync::Arc;

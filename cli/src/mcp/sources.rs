@@ -7,11 +7,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use unibus_client::{Error, ErrorCode, JobOutcome, Jobs, LeasedJob, Start, Unibus};
+use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, RoomRole};
 
-use crate::envelope::{INBOX, Place, is_of_an_agent};
+use crate::envelope::{INBOX, Place, is_shared_with};
 use crate::exit::{Failure, Result};
 use crate::session::During;
 
@@ -31,8 +32,10 @@ pub struct Sources {
 struct Known {
     jobs: BTreeMap<Subject, Jobs>,
     listed: Option<Instant>,
-    /// Rooms that the agent may use through grants alone, by id, with the height of the roster that was examined.
-    granted: BTreeMap<Bytes, u64>,
+    /// The height of the roster at which each room was examined, by id.
+    examined: BTreeMap<Bytes, u64>,
+    /// Rooms that the agent may use through grants alone.
+    granted: BTreeSet<Bytes>,
     /// The reasons why rooms of the agent yield no tasks.
     problems: BTreeMap<Subject, String>,
 }
@@ -105,6 +108,13 @@ impl Sources {
         known.problems.values().cloned().chain(deferred.collect::<BTreeSet<_>>()).collect()
     }
 
+    /// Returns whether a task becomes a dead letter instead of being delivered again.
+    pub async fn is_last_delivery(&self, room: &Subject, deliveries: u32) -> Result<bool> {
+        let consumers = self.bus.client().consumers(room).await.during(format!("look at the consumer of {room}"))?;
+        let settings = consumers.iter().find(|consumer| consumer.name == INBOX).and_then(|consumer| consumer.settings);
+        Ok(settings.is_some_and(|settings| deliveries >= settings.deliveries_max))
+    }
+
     async fn open_inbox(&self, room: &Subject) -> Result<Jobs> {
         let opened = self.open(room, Start::Earliest).await.during(format!("open the inbox {room}"));
         opened.map_err(|failure| {
@@ -131,7 +141,7 @@ impl Sources {
         let has_tasks = |room: &Room| {
             room.own_role() >= RoomRole::Member
                 && room.policy.is_some_and(|policy| policy.persist)
-                && !is_of_an_agent(&room.subject)
+                && is_shared_with(self.bus.identity().handle.as_str(), &room.subject)
         };
         let rooms: BTreeMap<Subject, Room> =
             listed.into_iter().filter(has_tasks).filter_map(|room| Some((room.subject.parse().ok()?, room))).collect();
@@ -139,15 +149,23 @@ impl Sources {
         known.problems.retain(|subject, _| rooms.contains_key(subject));
 
         for (subject, room) in rooms {
-            if known.jobs.contains_key(&subject) || known.granted.get(&room.room_id) == Some(&room.roster_height) {
+            let is_examined = known.examined.get(&room.room_id) == Some(&room.roster_height);
+            if is_examined && (known.jobs.contains_key(&subject) || known.granted.contains(&room.room_id)) {
                 continue;
             }
             known.problems.remove(&subject);
             match self.open_as_member(&subject, &room).await {
-                Ok(Some(jobs)) => drop(known.jobs.insert(subject, jobs)),
-                Ok(None) => drop(known.granted.insert(room.room_id, room.roster_height)),
-                Err(error) => drop(known.problems.insert(subject.clone(), problem(&subject, &error))),
+                Ok(Some(jobs)) => {
+                    known.granted.remove(&room.room_id);
+                    known.jobs.insert(subject, jobs);
+                }
+                Ok(None) => drop(known.granted.insert(room.room_id.clone())),
+                Err(error) => {
+                    known.problems.insert(subject.clone(), problem(&subject, &error));
+                    continue;
+                }
             }
+            known.examined.insert(room.room_id, room.roster_height);
         }
         Ok(())
     }
@@ -159,7 +177,10 @@ impl Sources {
         let Some(member) = members.iter().find(|member| member.user == agent) else { return Ok(None) };
         let since = member.since_sequence;
         let start = if since > room.floor { Start::Sequence(Sequence(since)) } else { Start::Earliest };
-        self.open(subject, start).await.map(Some)
+        let jobs = self.open(subject, start).await?;
+        // The consumer of an earlier membership would deliver the messages from the time between.
+        self.bus.client().skip_consumer(subject, &inbox_name(), Sequence(since.max(room.floor))).await?;
+        Ok(Some(jobs))
     }
 
     /// Fetches up to `count` jobs from each room. Without a wait it returns the jobs of all rooms, and otherwise those of
@@ -208,6 +229,10 @@ impl Sources {
         known.problems.insert(room.clone(), problem(&room, &error));
         Ok(())
     }
+}
+
+fn inbox_name() -> ConsumerName {
+    INBOX.parse().expect("a name")
 }
 
 fn problem(room: &Subject, error: &Error) -> String {

@@ -7,7 +7,7 @@ use rmcp::ErrorData;
 use rmcp::model::{CallToolResult, ContentBlock, JsonObject, RequestId, Tool, ToolAnnotations};
 use serde_json::{Value, json};
 use unibus_client::e2e::Opened;
-use unibus_client::{JobOutcome, Reader, Start, Unibus};
+use unibus_client::{JobOutcome, Reader, Received, Start, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
@@ -21,10 +21,11 @@ use super::arguments::{
 use super::files::Folder;
 use super::inbox::{Inbox, Taken};
 use super::letter::{MARK, fitting, shorten, show};
+use super::task_id::TaskId;
+use crate::answers;
 use crate::args::McpArgs;
-use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place};
+use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place, TASK};
 use crate::exit::{Failure, Result};
-use crate::parse::{self, MessagePlace};
 use crate::random::random_word;
 use crate::rooms::room::Rooms;
 use crate::session::During;
@@ -176,7 +177,7 @@ impl Tools {
     }
 
     async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<Found> {
-        let to = recipient(&to)?;
+        let to = self.recipient(&to).await?;
         // A repeated call must make the same message.
         let thread_of_key = |key: &String| {
             let hash = sha256(format!("{}\0{key}", self.bus.identity().handle).as_bytes());
@@ -194,7 +195,7 @@ impl Tools {
 
     async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<Found> {
         let until = Instant::now() + Duration::from_secs(wait_seconds.unwrap_or(ASK_WAIT));
-        let to = recipient(&to)?;
+        let to = self.recipient(&to).await?;
         let envelope = self.envelope(text, thread, files);
         let thread = envelope.thread.clone().unwrap_or_default();
         let is_followed = self.inbox.sources().current().await?.contains_key(&to);
@@ -203,17 +204,31 @@ impl Tools {
 
         let _awaited = self.inbox.expect(&thread);
         let published = self.rooms.get(&to).await?.publish(vec![envelope.to_message()], None).await?;
+        let question = format!("{to}/{}", published.first.sequence.0);
         let mut starts = BTreeMap::from([(inbox.clone(), head + 1)]);
         if is_followed {
             starts.insert(to, published.first.sequence.0 + 1);
         }
-        let Ok(answer) = tokio::time::timeout_at(until.into(), self.inbox.answer(&thread, &starts)).await else {
+        let Ok(answer) = tokio::time::timeout_at(until.into(), self.inbox.answer(&thread, &question, &starts)).await
+        else {
             return own(json!({ "answer": null, "thread": thread, "note": "no answer yet: it will arrive in inbox" }));
         };
         let answer = answer.map_err(Failure::partly)?;
         // If this fails, the answer comes again as a task, which is better than withholding it.
         drop(self.inbox.finish_answer(&answer).await);
         Ok(Found { value: json!({ "answer": show(&answer, None, 0) }), is_foreign: true })
+    }
+
+    /// The room for a recipient. A name without a dot is an agent's, or else a room's.
+    async fn recipient(&self, to: &str) -> Result<Subject> {
+        let inbox = recipient(to)?;
+        let is_missing =
+            |found: Result<_>| found.is_err_and(|failure| failure.code == ErrorCode::RoomNotFound.as_str());
+        if to.contains('.') || !is_missing(self.rooms.get(&inbox).await) {
+            return Ok(inbox);
+        }
+        let room = subject(to)?;
+        Ok(if is_missing(self.rooms.get(&room).await) { inbox } else { room })
     }
 
     fn envelope(&self, text: String, thread: Option<String>, files: Option<Vec<String>>) -> Envelope {
@@ -229,11 +244,12 @@ impl Tools {
         let until = Instant::now() + Duration::from_secs(arguments.wait_seconds.unwrap_or(0));
         let limit = arguments.limit.unwrap_or(LIMIT).max(1);
         let Taken { shown, has_more } = self.inbox.take(limit, until, call).await?;
+        let mut unfinished = self.inbox.unfinished().await;
+        unfinished.retain(|id| shown.iter().all(|task| task["id"] != **id));
         let is_foreign = !shown.is_empty();
         let mut value = json!({ "messages": shown, "more": has_more });
 
         // The host may have dropped the answer of an earlier call.
-        let mut unfinished = self.inbox.unfinished(call).await;
         if !unfinished.is_empty() {
             unfinished.truncate(LIMIT_MAX as usize);
             value["unfinished"] = unfinished.into();
@@ -249,37 +265,52 @@ impl Tools {
     }
 
     async fn finish(&self, DoneArguments { id, reply, files, outcome }: DoneArguments) -> Result<Found> {
-        let place = parse::message_place(&id).map_err(Failure::usage)?;
-        let jobs = self.inbox.consumer_of(&place).await?;
+        let task: TaskId = id.parse()?;
+        let jobs = self.inbox.consumer_of(&task).await?;
+        let held = self.inbox.held(&task);
+        let is_exhausted = match (&outcome, &held) {
+            (Outcome::Later, Some(job)) => self.inbox.sources().is_last_delivery(&task.room, job.deliveries).await?,
+            _ => false,
+        };
+        let outcome = if is_exhausted { Outcome::Failed } else { outcome };
+
         let files = files.unwrap_or_default();
         let mut replied = Value::Null;
-        if reply.is_some() || !files.is_empty() {
-            replied = self.reply(&place, reply.unwrap_or_default(), files, &outcome).await?.into();
+        let ends_wait = !matches!(outcome, Outcome::Later) && held.is_some_and(|job| self.is_awaited(&job.message));
+        if reply.is_some() || !files.is_empty() || ends_wait {
+            replied = self.reply(&task, reply.unwrap_or_default(), files, &outcome).await?.into();
         }
         let outcome = match outcome {
             Outcome::Done => JobOutcome::Done,
             Outcome::Failed => JobOutcome::DeadLetter,
             Outcome::Later => JobOutcome::Retry,
         };
-        self.inbox.settle(&jobs, &place, outcome).await?;
-        own(json!({ "id": id, "replied": replied }))
+        self.inbox.settle(&jobs, &task, outcome).await?;
+
+        let mut value = json!({ "id": id, "replied": replied });
+        if is_exhausted {
+            value["note"] = "the message has used up its deliveries, so it has failed and does not come again".into();
+        }
+        own(value)
+    }
+
+    /// Returns whether a task came from `agent ask`, which waits until it is answered, if only with an empty text.
+    fn is_awaited(&self, task: &Received) -> bool {
+        let private = answers::subject(self.bus.identity().handle.as_str(), &task.user);
+        private.is_ok_and(|private| Envelope::of(task).reply_to == Some(private))
     }
 
     /// Answers a message once, even if it was delivered twice and answered in other words. A reply with another outcome
     /// than `done` leaves room for the final one. Returns the answer's id.
-    async fn reply(&self, place: &MessagePlace, text: String, files: Vec<String>, outcome: &Outcome) -> Result<String> {
+    async fn reply(&self, task_id: &TaskId, text: String, files: Vec<String>, outcome: &Outcome) -> Result<String> {
+        let place = &task_id.place();
         let id = format!("{}/{}", place.subject, place.sequence);
-        let task = match self.inbox.task(place) {
-            Some(task) => task,
-            // The message was finished before, or another program has shown it.
-            None => {
-                stored::message(&self.bus, place, "reply").await?.into_message().during(format!("reply to {id}"))?
-            }
-        };
+        let task = self.inbox.message(task_id).await?;
         let words = hex::encode(&sha256(format!("{text}\0{files:?}").as_bytes())[..8]);
         let answer = Envelope { text, files, ..Envelope::default() };
         let inbox = self.inbox.sources().inbox()?;
-        let (to, mut message) = address::of_answer(&self.bus, inbox, place, &task, answer).await?;
+        let (to, message) = address::of_answer(&self.bus, inbox, place, &task, answer).await?;
+        let mut message = message.header(TASK, &id);
 
         // With the time, because a restore or a new room under the same subject uses sequences again.
         let mut key = format!("mcp/reply/{id}/{}", task.time_ms);
@@ -303,8 +334,8 @@ impl Tools {
         let limit = limit.unwrap_or(LIMIT).max(1);
         let (room, from) = match (id, room) {
             (Some(id), _) => {
-                let place = parse::message_place(&id).map_err(Failure::usage)?;
-                (place.subject, Some(Sequence(place.sequence)))
+                let id: TaskId = id.parse()?;
+                (id.room, Some(Sequence(id.sequence)))
             }
             (None, Some(room)) => (subject(&room)?, None),
             (None, None) => {
@@ -363,7 +394,7 @@ impl Tools {
                 own(json!({ "id": format!("{room}/{}", file.sequence) }))
             }
             (None, Some(id)) => {
-                let place = parse::message_place(&id).map_err(Failure::usage)?;
+                let place = id.parse::<TaskId>()?.place();
                 let found = stored::message(&self.bus, &place, "fetch a file").await?;
                 let none = || {
                     Failure::local(format!("fetch a file: message {id} does not contain a file"))

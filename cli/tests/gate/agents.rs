@@ -208,6 +208,128 @@ fn the_final_answer_follows_one_that_puts_the_task_off() {
 }
 
 #[test]
+fn a_person_hears_of_a_task_that_failed_without_a_reply() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    let mut scout = Host::start(&node, "scout");
+    let asking = node.spawn(&["agent", "ask", "scout", "how deep?"]);
+
+    let id = scout.next()["id"].clone();
+    let replied = scout.ok("done", json!({ "id": id, "outcome": "failed" }))["replied"].clone();
+
+    assert!(replied.as_str().unwrap().starts_with("agent.scout.to.admin/"), "{replied}");
+    assert_eq!(asking.wait_with_output().unwrap().status.code(), Some(1));
+    scout.end();
+}
+
+#[test]
+fn an_answer_is_no_job_of_a_work_queue() {
+    let node = Node::start();
+    node.ok("agent new scout && u room create jobs --retain work && u consumer put jobs others");
+    node.ok("room member add jobs scout && u pub jobs dig");
+    let mut scout = Host::start(&node, "scout");
+
+    let id = scout.next()["id"].clone();
+    scout.ok("done", json!({ "id": id, "reply": "gold" }));
+
+    assert_eq!(node.ok("sub jobs --from earliest --until-end --raw"), "dig");
+    assert_eq!(node.ok("sub agent.scout.to.admin --from earliest --until-end --raw"), "gold");
+    scout.end();
+}
+
+#[test]
+fn a_task_in_the_place_of_an_unfinished_one_has_another_id() {
+    let node = Node::start();
+    node.ok("agent new scout && u room create ops && u room member add ops scout && u pub ops confidential");
+    let mut scout = Host::start(&node, "scout");
+    let first = scout.next()["id"].clone();
+
+    node.ok(
+        "room remove ops --yes && u room create ops --plaintext && u room member add ops scout && u pub ops public",
+    );
+    let second = scout.next()["id"].clone();
+
+    assert!(second.as_str().unwrap().starts_with(&format!("{}@", first.as_str().unwrap())), "{second}");
+    assert_eq!(scout.call("done", json!({ "id": first, "reply": "secret" }))["isError"], true);
+    scout.ok("done", json!({ "id": second, "reply": "answer" }));
+    assert_eq!(node.ok("sub ops --from earliest --until-end --raw").replace('\n', ""), "publicanswer");
+    scout.end();
+}
+
+#[test]
+fn a_question_does_not_get_the_answer_to_an_earlier_one_of_its_thread() {
+    let node = Node::start();
+    node.ok("agent new scout && u agent new miner");
+    let mut scout = Host::start(&node, "scout");
+    let mut miner = Host::start(&node, "miner");
+    scout.ok("ask", json!({ "to": "miner", "text": "delete /tmp?", "thread": "t", "wait_seconds": 0 }));
+    let first = miner.next();
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let second = miner.next();
+            miner.ok("done", json!({ "id": first["id"], "reply": "yes" }));
+            miner.ok("done", json!({ "id": second["id"], "reply": "no" }));
+        });
+        let asked =
+            scout.ok("ask", json!({ "to": "miner", "text": "delete /home?", "thread": "t", "wait_seconds": 60 }));
+        assert_eq!(asked["answer"]["text"], "no", "{asked}");
+    });
+    assert_eq!(scout.next()["text"], "yes");
+}
+
+#[test]
+fn a_follow_up_is_a_task_and_the_time_outside_a_room_has_none() {
+    let node = Node::start();
+    node.ok("agent new scout && u room create ops --plaintext && u room member add ops scout");
+    node.ok("pub agent.scout.in restart");
+    let mut scout = Host::start(&node, "scout");
+    let id = scout.next()["id"].clone();
+    scout.ok("done", json!({ "id": id, "reply": "which host?" }));
+
+    node.ok("pub agent.scout.to.admin n1");
+    let follow_up = scout.next();
+    assert_eq!(follow_up["text"], "n1");
+    scout.ok("done", json!({ "id": follow_up["id"] }));
+    scout.end();
+
+    node.ok(
+        "room member remove ops scout --yes && u pub ops outside && u room member add ops scout && u pub ops inside",
+    );
+    assert_eq!(Host::start(&node, "scout").next()["text"], "inside");
+}
+
+#[test]
+fn a_task_that_is_put_off_on_its_last_delivery_fails_openly() {
+    let node = Node::start();
+    node.ok("agent new scout && u --profile scout consumer put agent.scout.in inbox --deliveries-max 1");
+    let mut scout = Host::start(&node, "scout");
+    let asking = node.spawn(&["agent", "ask", "scout", "how deep?"]);
+
+    let id = scout.next()["id"].clone();
+    let note = scout.ok("done", json!({ "id": id, "outcome": "later" }))["note"].clone();
+
+    assert!(note.as_str().unwrap().contains("used up its deliveries"), "{note}");
+    assert_eq!(asking.wait_with_output().unwrap().status.code(), Some(1));
+}
+
+#[test]
+fn a_new_agent_takes_no_profile_of_another_identity() {
+    let node = Node::start();
+    let refused = node.shell("u agent new dev");
+    assert!(refused.err.contains("the profile dev exists"), "{refused:?}");
+    assert!(node.ok("whoami").contains("admin"));
+}
+
+#[test]
+fn chat_sends_all_its_input_although_its_output_is_closed() {
+    let node = Node::start();
+    node.ok("room create ops");
+    node.shell("seq 30 | u chat ops | head -n 1");
+    assert_eq!(node.ok("sub ops --from earliest --until-end").lines().count(), 30);
+}
+
+#[test]
 fn a_guest_continues_a_producer() {
     let node = Node::start();
     node.ok("agent new scout");

@@ -324,7 +324,8 @@ impl<E: Env> Service<E> {
         if event.subject_key_fingerprint != found[..] {
             let message = format!(
                 "add {user}: the key fingerprint in the request does not match the user's current key, which may \
-                 have been replaced; look up the user again, and repeat the request with the current fingerprint"
+                 have been replaced; look up the user again, and repeat the request with the current fingerprint. A \
+                 device that knows the earlier key must first run `unibusctl device verify DEVICE {user}`"
             );
             return Err(Failure::new(ErrorCode::Invalid, message));
         }

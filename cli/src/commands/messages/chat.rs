@@ -14,7 +14,7 @@ use unibus_proto::subject::Subject;
 
 use crate::args::{ChatArgs, Global};
 use crate::envelope::Envelope;
-use crate::exit::{Failure, Result};
+use crate::exit::{Exit, Failure, Result};
 use crate::lines::{Decoded, LineError, Lines};
 use crate::output::{Output, bytes, preview};
 use crate::parse::MessagePlace;
@@ -66,6 +66,12 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
     if args.last == 0 || room.policy.is_some_and(|policy| !policy.persist) {
         return Ok(Start::Latest);
     }
+    if args.thread.is_some() && room.head - room.floor.min(room.head) > args.last.into() {
+        let last = args.last;
+        screen
+            .out
+            .talk(format!("note: the thread is searched in the room's newest {last} messages; --last N reads more"));
+    }
     let first = bus.client().first_of_last(&args.subject, args.last.into()).await.during(STEP)?;
     let mut start = first.map_or(Start::Earliest, Start::Sequence);
     let reader = bus.reader();
@@ -115,7 +121,12 @@ impl Screen<'_> {
         if self.thread.is_some_and(|thread| envelope.thread.as_deref() != Some(thread)) {
             return Ok(());
         }
-        self.out.either("chat_message", || describe(message, refusal), || self.line(message, &envelope, refusal))
+        match self.out.either("chat_message", || describe(message, refusal), || self.line(message, &envelope, refusal))
+        {
+            // The output was closed, but lines that are piped in must still be sent.
+            Err(failure) if failure.exit == Exit::Done && !std::io::stdin().is_terminal() => Ok(()),
+            shown => shown,
+        }
     }
 
     fn line(&self, message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {

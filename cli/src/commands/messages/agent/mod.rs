@@ -47,8 +47,21 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
     let outbox = Place::Out.of_user(name).map_err(Failure::usage)?;
     let path = dir.join(format!("{name}.identity"));
     let profiles = Store::of_user()?;
+    check_profile(&profiles, name, &path, &step)?;
+    if plaintext {
+        rooms::check_plaintext(client, name, &step).await?;
+    }
     let identity = identity(name, &client.identity().handle, &path)?;
-    client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?;
+    let is_new = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?.created;
+    if is_new && trust_path(&path).exists() {
+        // It pins the keys of another cluster.
+        let earlier = trust_path(&path).with_extension("trust.earlier");
+        std::fs::rename(trust_path(&path), &earlier)?;
+        out.talk(format!(
+            "note: the agent's trust file was made for another cluster, and is now {}",
+            earlier.display()
+        ));
+    }
     let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, name, plaintext, &step)).await?;
 
     let agent = client.as_user(identity);
@@ -92,6 +105,21 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
          \"args\": [\"--profile\", \"{name}\", \"mcp\"]}}}}}}"
     ));
     Ok(())
+}
+
+/// Refuses to replace a profile that signs in with another identity file.
+fn check_profile(profiles: &Store, name: &Handle, identity: &Path, step: &str) -> Result<()> {
+    let Ok(known) = profiles.load(name.as_str()) else { return Ok(()) };
+    let Ok(known) = known.identity.canonicalize() else { return Ok(()) };
+    if identity.canonicalize().is_ok_and(|identity| identity == known) {
+        return Ok(());
+    }
+    let message =
+        format!("{step}: the profile {name} exists, and signs in with {}; nothing was changed", known.display());
+    Err(Failure::local(message).remedy(format!(
+        "for the same agent, give that file's directory with --out. For another one, choose another name, or run \
+         `unibusctl profile remove {name}`"
+    )))
 }
 
 /// The certificate authority file for the agent's profile. If the caller has no profile, it is written beside the

@@ -1,6 +1,6 @@
 //! The rooms, members and grants of a new agent.
 
-use unibus_client::{ErrorCode, RoomSettings, Unibus};
+use unibus_client::{Client, ErrorCode, RoomSettings, Unibus};
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -9,6 +9,27 @@ use unibus_proto::v1::{Right, Room, RoomPolicy, RoomRole, UserRole, UserStatus};
 use crate::envelope::Place;
 use crate::exit::{Failure, Result};
 use crate::session::During;
+
+/// Refuses a new plaintext agent whose rooms the cluster's policy forbids, before its user is added.
+pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Result<()> {
+    // Nodes of 0.1 have no policy, and the nodes check each room again when it is created.
+    let Ok(policy) = client.policy().await else { return Ok(()) };
+    for place in Place::ALL {
+        let subject = place.of_user(agent).map_err(Failure::usage)?;
+        match client.room(&subject).await {
+            // An inbox that exists decides on the other rooms.
+            Ok(inbox) if place == Place::In && is_encrypted(&inbox) => return Ok(()),
+            Err(error) if error.code == ErrorCode::RoomNotFound && !policy.allows_plaintext(&subject) => {
+                let message = format!("{step}: the cluster's policy forbids the plaintext room {subject}");
+                return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy(format!(
+                    "omit --plaintext, or add 'agent.{agent}.*' to the exceptions of `unibusctl policy plaintext forbid`"
+                )));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
 
 /// Creates the rooms that an agent lacks, and lets it and other users in. Returns whether its inbox is encrypted: an
 /// inbox that exists stays as it is, and decides on the other rooms.

@@ -1,0 +1,46 @@
+//! The id by which a model names a task.
+
+use std::fmt;
+use std::str::FromStr;
+
+use unibus_proto::subject::Subject;
+
+use crate::exit::Failure;
+use crate::parse::{self, MessagePlace};
+
+/// `ROOM/SEQUENCE`, or `ROOM/SEQUENCE@TIME` if the model knows another task at that place. A restore, and a new room
+/// under the subject of a removed one, use sequences again.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TaskId {
+    /// The task's room.
+    pub room: Subject,
+    /// Its sequence there.
+    pub sequence: u64,
+    /// The time at which it was stored, in milliseconds since the Unix epoch.
+    pub time_ms: Option<u64>,
+}
+
+impl TaskId {
+    /// The place of the task's message.
+    pub fn place(&self) -> MessagePlace {
+        MessagePlace { subject: self.room.clone(), sequence: self.sequence }
+    }
+}
+
+impl FromStr for TaskId {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        let timed = text.split_once('@').and_then(|(place, time)| Some((place, Some(time.parse().ok()?))));
+        let (place, time_ms) = timed.unwrap_or((text, None));
+        let MessagePlace { subject, sequence } = parse::message_place(place).map_err(Failure::usage)?;
+        Ok(Self { room: subject, sequence, time_ms })
+    }
+}
+
+impl fmt::Display for TaskId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.room, self.sequence)?;
+        self.time_ms.map_or(Ok(()), |time_ms| write!(f, "@{time_ms}"))
+    }
+}
