@@ -557,6 +557,15 @@ fn messages_with_the_same_key_come_one_after_another() {
     );
 }
 
+/// Fetches two entries with the next 256 of `keys`, which are those of the entries from 1 on.
+fn fetch_next(log: &mut Log, keys: &[u64]) -> Vec<(u64, u32)> {
+    let first_sequence = consumer(log).next_sequence;
+    let hashes = keys.iter().skip(first_sequence as usize - 1).take(256).copied().collect();
+    let keys = Some(EntryKeys { header: "host".into(), first_sequence, hashes });
+    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys, fetch_id: 0 };
+    handed_out(log, Command::ConsumerFetch(fetch))
+}
+
 /// A shard whose consumer has looked at as many of `keys` as it will, and the entries that it has handed out.
 fn looked_at(keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
     let alice = Person::new("alice");
@@ -568,12 +577,8 @@ fn looked_at(keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
     put_in_order(&mut log, ConsumerSettings::default());
     let mut handed = Vec::new();
     while ready_ms(&log) == 0 {
-        let first_sequence = consumer(&log).next_sequence;
-        let hashes = keys.iter().skip(first_sequence as usize - 1).take(256).copied().collect();
-        let keys = Some(EntryKeys { header: "host".into(), first_sequence, hashes });
-        let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys, fetch_id: 0 };
         log.at_ms += 1;
-        handed.extend(handed_out(&mut log, Command::ConsumerFetch(fetch)));
+        handed.extend(fetch_next(&mut log, keys));
     }
     (log, handed)
 }
@@ -600,7 +605,7 @@ fn messages_that_wait_apart_from_each_other_hold_up_new_ones_at_a_thousand() {
     assert_eq!((consumer(&log).waiting, consumer(&log).next_sequence), (1_024, 1_027));
 
     settle(&mut log, 1, 1, Outcome::Ack);
-    assert_eq!(fetch_in_order(&mut log, 2, &keys), [(3, 1), (1_027, 1)]);
+    assert_eq!(fetch_next(&mut log, &keys), [(3, 1), (1_027, 1)]);
 }
 
 #[test]
