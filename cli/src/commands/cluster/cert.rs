@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde_json::{Value, json};
 use unibus_client::Client;
 use unibus_proto::files::{PUBLIC_MODE, rewrite};
-use unibus_proto::input::text;
+use unibus_proto::input::{address, text};
 use unibus_proto::v1::{NodeApplication, NodeCertificate, NodeInfo, NodeState, NodeStatus, RenewCertificatesResponse};
 
 use super::signer;
@@ -74,6 +74,7 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
         return Err(Failure::usage(format!("there is no node {unknown:?}; the cluster has {}", present.join(", "))));
     }
     let chosen = |name: &&&str| args.nodes.is_empty() || args.nodes.iter().any(|node| node == **name);
+    check_hosts(&args.plan, nodes.iter().filter(|node| is_member(node) && chosen(&&node.name.as_str())))?;
     let (mut done, mut failed) = (Vec::new(), None);
     for name in present.iter().filter(chosen) {
         match renew(name, args, client).await {
@@ -97,6 +98,28 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
         Some(_) => Ok(Exit::Partly.number()),
         None => Ok(Exit::Done.number()),
     }
+}
+
+/// Refuses a plan from before a node has moved, whose certificates would lock clients out of that node.
+fn check_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Result<()> {
+    let planned = signer::planned_nodes(plan)?;
+    let host = |address| address::split(address).map(|(host, _)| host);
+    for node in nodes {
+        let Some(planned) = planned.iter().find(|planned| planned.id == node.node_id) else { continue };
+        if host(&planned.client) != host(&node.client_address) {
+            let message = format!(
+                "cert rotate: the cluster has {} at {}, but {} has it at {}; nothing was changed",
+                node.name,
+                node.client_address,
+                plan.display(),
+                planned.client
+            );
+            return Err(
+                Failure::local(message).remedy("use the copy of the plan that `unibusctl node move` has updated")
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Adds the authorities of a plan to the CA file that has one of them already: the nodes' new certificates may come

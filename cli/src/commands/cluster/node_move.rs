@@ -56,6 +56,13 @@ pub async fn run(args: &NodeMoveArgs, credentials: &Credentials, global: &Global
         wait_until_ready(&node, &credentials.client(|config| config.patience(global.timeout)), global.timeout).await
     };
     rest.await.map_err(Failure::partly)?;
+    if args.peer_host.is_some() || args.peer_port.is_some() {
+        out.talk(format!(
+            "note: nothing has tried {}, because the nodes keep the connections that they have; check that it matches \
+             [listen] in the node.toml of {} and its firewall",
+            node.peer, node.name
+        ));
+    }
     Ok(recorded)
 }
 
