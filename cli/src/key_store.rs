@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use unibus_client::{Client, Error, ErrorCode, Situation};
+use unibus_proto::files::data_dir;
 use unibus_proto::subject::Subject;
 
 use crate::exit::Failure;
@@ -22,6 +23,18 @@ fn trouble(error: &Error) -> Option<(PathBuf, Option<io::Error>)> {
     let (path, why) = rest.split_once(": ")?;
     let number = why.rsplit_once("(os error ").and_then(|(_, number)| number.trim_end_matches(')').parse().ok());
     Some((path.into(), number.map(io::Error::from_raw_os_error)))
+}
+
+/// Warns root in another user's home directory, as under `sudo -E`: that user could not open the files that it creates.
+pub fn warn_of_foreign_home(out: Output) {
+    let Some(dir) = data_dir().filter(|_| rustix::process::geteuid().is_root()) else { return };
+    let owner = dir.ancestors().find_map(|dir| fs::metadata(dir).ok()).map_or(0, |found| found.uid());
+    if owner != 0 {
+        let dir = dir.display();
+        out.talk(format!(
+            "warning: root keeps keys in {dir}, which is user {owner}'s; afterwards run: chown -R {owner} '{dir}'"
+        ));
+    }
 }
 
 /// The failure for an error about the keys, with a remedy for its cause.

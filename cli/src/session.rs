@@ -93,6 +93,7 @@ impl Session {
         let events = session.client.events();
         tokio::spawn(tell(session.client.clone(), events, out, global.verbose));
         warn_of_cuts(&session.client, out);
+        key_store::warn_of_foreign_home(out);
         Ok(session)
     }
 }

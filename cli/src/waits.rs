@@ -10,6 +10,7 @@ use unibus_client::{Client, ClientEvent, Error};
 
 use crate::args::Global;
 use crate::exit::{Failure, Result};
+use crate::key_store;
 use crate::output::{Output, count};
 use crate::session::{Session, failover, warn_of_cuts};
 
@@ -41,6 +42,7 @@ impl Waits {
         let waits = Self { out, wait: Arc::default() };
         tokio::spawn(waits.clone().follow(client.clone(), client.events(), global.verbose));
         warn_of_cuts(&client, out);
+        key_store::warn_of_foreign_home(out);
         Ok((client, waits))
     }
 

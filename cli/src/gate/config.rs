@@ -174,11 +174,11 @@ impl Config {
                 Err(failure) => failures.push(failure.during(format!("hook {:?} cannot work", hook.name))),
             }
         }
-        config.forward.retain_mut(|forward| {
-            let Err(failure) = forward.read_files(dir) else { return true };
-            failures.push(failure.during(format!("forward {:?} cannot work", forward.name)));
-            false
-        });
+        for forward in &mut config.forward {
+            if let Err(failure) = forward.read_files(dir) {
+                failures.push(failure.during(format!("forward {:?} cannot work", forward.name)));
+            }
+        }
         Ok(Loaded { config, failures })
     }
 

@@ -20,7 +20,8 @@ use unibus_proto::code::ErrorCode;
 use super::Gate;
 use super::config::Verb;
 use super::problem::Problem;
-use super::request::subject;
+use super::publish;
+use super::request::{Options, subject};
 use super::routes::{Answered, object};
 use crate::parse::{MessagePlace, is_plain};
 use crate::session::During;
@@ -35,7 +36,10 @@ pub async fn put(
     request: Request,
 ) -> Answered {
     let room = subject(&room)?;
-    gate.authorize(request.headers(), Verb::Publish, &room)?;
+    let token = gate.authorize(request.headers(), Verb::Publish, &room)?;
+    Options::of(request.uri())?.finish("none")?;
+    let key = publish::key(request.headers())?.map(|key| publish::producer_name(&token.name, key));
+    let headers = publish::headers(request.headers(), &token.name)?;
     if !is_plain(&name) {
         return Err(Problem::invalid(format!("found the name {name:?}, expected one without directories")));
     }
@@ -59,10 +63,25 @@ pub async fn put(
     }
 
     // The shared publisher may have failed during a long upload, and `publish` then replaces it.
-    let message = writer.into_message().await.during(&step)?;
-    let published = found.publish(vec![message], None).await.map_err(|failure| failure.during(&step))?;
-    let sequence = published.first.sequence.0;
-    Ok(object("file", json!({ "subject": room.as_str(), "sequence": sequence, "name": name, "size": size })))
+    let mut message = writer.into_message().await.during(&step)?;
+    message.headers.extend(headers);
+    let published = match &key {
+        Some(key) => gate.rooms.publish_once(&room, key, vec![message], None).await,
+        None => found.publish(vec![message], None).await,
+    };
+    let stored = match published {
+        // Each copy of a file has a key of its own, so a plaintext room sees another message under the same id.
+        Err(failure) if key.is_some() && failure.code == ErrorCode::IdReused.as_str() => None,
+        published => Some(published.map_err(|failure| failure.during(&step))?.first),
+    };
+    let value = json!({
+        "subject": room.as_str(),
+        "sequence": stored.map(|ack| ack.sequence.0),
+        "name": name,
+        "size": size,
+        "duplicate": stored.is_none_or(|ack| ack.duplicate),
+    });
+    Ok(object("file", value))
 }
 
 /// Reads a file.

@@ -85,6 +85,9 @@ pub struct Forward {
     /// The content of that file.
     #[serde(skip)]
     authorities: Vec<CertificateDer<'static>>,
+    /// False while one of these files cannot be used.
+    #[serde(skip)]
+    has_files: bool,
 }
 
 /// The URL and the headers may hold secrets.
@@ -127,7 +130,13 @@ impl Forward {
         if let Some(file) = &self.ca {
             self.authorities = config::certificates(&dir.join(file)).map_err(|failure| failure.during("ca"))?;
         }
+        self.has_files = true;
         Ok(())
+    }
+
+    /// Returns whether this consumer of a room is the forward's.
+    pub fn owns(&self, room: &Subject, consumer: &ConsumerName) -> bool {
+        self.room == *room && self.consumer().is_ok_and(|own| own == *consumer)
     }
 
     fn headers(&self, id: &str, post: &Post) -> HeaderMap {
@@ -200,6 +209,20 @@ struct Progress {
     failures: u32,
     /// The receiver has answered 410.
     is_gone: bool,
+    /// The place at which the consumer is created again if it disappears.
+    position: Option<Position>,
+    /// The highest sequence of which the log has said that it cannot be decrypted.
+    undecryptable: Sequence,
+}
+
+/// The first message that a forward has not posted.
+#[derive(Clone, Copy)]
+struct Position {
+    room: RoomId,
+    /// The room's history, which a restore changes. Only the time then tells the place.
+    history: u64,
+    sequence: Sequence,
+    time_ms: u64,
 }
 
 impl Forwarder {
@@ -248,6 +271,12 @@ impl Forwarder {
             room = self.prepare(&name, first_room) => room?,
             () = self.ending() => return Ok(()),
         };
+        // The consumer keeps the messages, and a reload begins another forwarder once the files are repaired.
+        if !self.forward.has_files {
+            self.note_paused(true);
+            self.ending().await;
+            return Ok(());
+        }
         let receiver = Arc::new(Receiver::new(url, authorities).map_err(Failure::local)?);
         self.note_paused(self.progress.lock().failures > 0);
 
@@ -289,6 +318,10 @@ impl Forwarder {
         let ack_wait_ms = if known.is_some() { 0 } else { ACK_WAIT_MS };
         let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
 
+        if known.is_none() {
+            self.recreate(name, settings).await.map_err(|failure| failure.during(&step))?;
+        }
+
         // With the filter, the cluster gives the consumer to each later room of this subject, also while no gate runs.
         if !has_filter {
             match bus.client().put_filter_consumer(&filter, name, ConsumerUpdate::default().settings(settings)).await {
@@ -300,12 +333,55 @@ impl Forwarder {
         // Without it, only a running gate knows that all messages of a room that was created again are new.
         let room = self.gate.rooms.get(subject).await?.id;
         let start = if *first_room.get_or_insert(room) == room { Start::Latest } else { Start::Earliest };
-        bus.change_consumer(room, name.as_str(), settings, Some(start), false).await.during(&step)?;
+        let (consumer, _) =
+            bus.change_consumer(room, name.as_str(), settings, Some(start), false).await.during(&step)?;
+
+        let current = bus.room_by_id(room).await.during(&step)?;
+        let sequence = Sequence(consumer.acked_to);
+        let time_ms = if consumer.oldest_ms > 0 { consumer.oldest_ms } else { now_ms() };
+        let earlier =
+            self.progress.lock().position.replace(Position { room, history: current.history, sequence, time_ms });
+        if known.is_none() && earlier.is_none() && current.history != 0 && consumer.acked_to > current.floor + 1 {
+            self.log(format!(
+                "it has no consumer in this restored cluster, so it begins at {subject}/{sequence}; to post earlier \
+                 messages, run: unibusctl consumer reset {subject} {name} --to SEQUENCE"
+            ));
+        }
         Ok(room)
+    }
+
+    /// Creates a consumer that was removed, or lost in a restore, at the place that this forwarder had reached.
+    async fn recreate(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
+        let Some(position) = self.progress.lock().position else { return Ok(()) };
+        let bus = &self.gate.bus;
+        let room = match bus.room_by_id(position.room).await {
+            Err(error) if !error.is_transient() => return Ok(()),
+            room => room?,
+        };
+        let start = match room.history == position.history {
+            true => Start::Sequence(position.sequence.max(Sequence(room.floor))),
+            false => Start::TimeMs(position.time_ms),
+        };
+        let (consumer, _) = bus.change_consumer(position.room, name.as_str(), settings, Some(start), false).await?;
+        self.log(format!("its consumer was gone, and is created again at {}/{}", room.subject, consumer.acked_to));
+        Ok(())
+    }
+
+    /// Records that all messages before this sequence are posted.
+    fn note_position(&self, sequence: Sequence, time_ms: u64) {
+        if let Some(position) = &mut self.progress.lock().position {
+            *position = Position { sequence, time_ms, ..*position };
+        }
     }
 
     fn observe(&self, event: &WorkerEvent) {
         if let WorkerEvent::Deferred { message, refusal, .. } = event {
+            // Each such message is deferred again and again.
+            let mut progress = self.progress.lock();
+            if message.sequence <= progress.undecryptable {
+                return;
+            }
+            progress.undecryptable = message.sequence;
             let place = format!("{}/{}", message.subject, message.sequence);
             self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when its key arrives"));
         }
@@ -321,6 +397,7 @@ impl Forwarder {
         let posts = format.render(&message);
         let begun = Instant::now();
         let mut part = self.resume(&id);
+        self.note_position(sequence, message.time_ms);
 
         while let Some(post) = posts.get(part) {
             let part_id = if part == 0 { id.clone() } else { format!("{id}_{part}") };
@@ -361,6 +438,7 @@ impl Forwarder {
         }
         // A consumer that is reset delivers the same message again.
         self.progress.lock().accepted = 0;
+        self.note_position(Sequence(sequence.0 + 1), message.time_ms + 1);
         Ok(())
     }
 

@@ -95,7 +95,7 @@ pub enum Kind {
 }
 
 fn get<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a str> {
-    names.iter().find_map(|name| headers.get(*name)?.to_str().ok())
+    names.iter().find_map(|name| std::str::from_utf8(headers.get(*name)?.as_bytes()).ok())
 }
 
 /// A hook with its secret.
@@ -188,7 +188,7 @@ impl Sender<'_> {
 
     /// The id that the sender has given a delivery.
     fn id(&self, headers: &HeaderMap) -> Option<String> {
-        let named = |names: &[&str]| get(headers, names).map(|id| unquoted(id).to_owned());
+        let named = |names: &[&str]| get(headers, names).map(unquoted).filter(|id| !id.is_empty()).map(str::to_owned);
         match self.kind {
             Kind::Github => named(&["x-github-delivery"]),
             Kind::Forgejo => named(&["x-forgejo-delivery", "x-gitea-delivery"]),

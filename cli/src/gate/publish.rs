@@ -75,7 +75,8 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     Ok(object("stored", value))
 }
 
-fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+/// The idempotency key of a request.
+pub fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(key) = headers.get(KEY) else { return Ok(None) };
     let key = key.to_str().ok().map(unquoted).filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let problem = || {
@@ -85,7 +86,7 @@ fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
 }
 
 /// The headers of the message: those in the request, and the name of the token.
-fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
+pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
     let mut headers = vec![Header { name: VIA.into(), value: token.into() }];
     for (name, value) in request {
         let Some(name) = name.as_str().strip_prefix(MESSAGE).filter(|name| !name.is_empty()) else { continue };

@@ -109,7 +109,7 @@ pub async fn move_token_to_header(mut request: Request) -> Request {
 
 /// The value of an `Idempotency-Key` header. Its specification puts it in quotes, and most programs do not.
 pub fn unquoted(key: &str) -> &str {
-    key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).filter(|key| !key.is_empty()).unwrap_or(key)
+    key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key)
 }
 
 /// The query options of a request.

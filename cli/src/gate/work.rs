@@ -1,6 +1,6 @@
 //! Consumers and requests: `PUT` and `POST /rooms/SUBJECT/consumers/NAME`, and `POST /rooms/SUBJECT/ask`.
 //!
-//! Consumers belong to the gate's user: every token that may read the room shares them.
+//! Consumers belong to the gate's user: every token that may read the room shares them, except those of forwards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +52,10 @@ fn jobs(room: &Room, name: ConsumerName) -> crate::exit::Result<Jobs> {
 fn named(gate: &Gate, headers: &HeaderMap, room: &str, name: &str) -> Result<(Subject, ConsumerName), Problem> {
     let (room, name) = (subject(room)?, name.parse().map_err(|error| Problem::invalid(format!("{error}")))?);
     gate.authorize(headers, Verb::Subscribe, &room)?;
+    if gate.config().forward.iter().any(|forward| forward.owns(&room, &name)) {
+        let message = format!("the consumer {name} of {room} belongs to a forward, which would miss these messages");
+        return Err(Problem::new(StatusCode::FORBIDDEN, ErrorCode::Forbidden, message).remedy("choose another name"));
+    }
     Ok((room, name))
 }
 

@@ -217,7 +217,7 @@ fn a_person_hears_of_a_task_that_failed_without_a_reply() {
     let id = scout.next()["id"].clone();
     let replied = scout.ok("done", json!({ "id": id, "outcome": "failed" }))["replied"].clone();
 
-    assert!(replied.as_str().unwrap().starts_with("agent.scout.to.admin/"), "{replied}");
+    assert!(replied.as_str().unwrap().starts_with("agent.scout.to.alice/"), "{replied}");
     assert_eq!(asking.wait_with_output().unwrap().status.code(), Some(1));
     scout.end();
 }
@@ -233,7 +233,7 @@ fn an_answer_is_no_job_of_a_work_queue() {
     scout.ok("done", json!({ "id": id, "reply": "gold" }));
 
     assert_eq!(node.ok("sub jobs --from earliest --until-end --raw"), "dig");
-    assert_eq!(node.ok("sub agent.scout.to.admin --from earliest --until-end --raw"), "gold");
+    assert_eq!(node.ok("sub agent.scout.to.alice --from earliest --until-end --raw"), "gold");
     scout.end();
 }
 
@@ -287,7 +287,7 @@ fn a_follow_up_is_a_task_and_the_time_outside_a_room_has_none() {
     let id = scout.next()["id"].clone();
     scout.ok("done", json!({ "id": id, "reply": "which host?" }));
 
-    node.ok("pub agent.scout.to.admin n1");
+    node.ok("pub agent.scout.to.alice n1");
     let follow_up = scout.next();
     assert_eq!(follow_up["text"], "n1");
     scout.ok("done", json!({ "id": follow_up["id"] }));
@@ -318,7 +318,7 @@ fn a_new_agent_takes_no_profile_of_another_identity() {
     let node = Node::start();
     let refused = node.shell("u agent new dev");
     assert!(refused.err.contains("the profile dev exists"), "{refused:?}");
-    assert!(node.ok("whoami").contains("admin"));
+    assert!(node.ok("whoami").contains("alice"));
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn chat_sends_all_its_input_although_its_output_is_closed() {
     let node = Node::start();
     node.ok("room create ops");
     node.shell("seq 30 | u chat ops | head -n 1");
-    assert_eq!(node.ok("sub ops --from earliest --until-end").lines().count(), 30);
+    assert_eq!(node.ok("sub ops --from earliest --until-end --lines").lines().count(), 30);
 }
 
 #[test]

@@ -205,3 +205,35 @@ fn a_room_that_is_created_again_is_posted_from_its_first_message_with_other_ids(
     replace_room("removed");
     assert_eq!(consumer(&node), Value::Null, "a removed consumer does not come back");
 }
+
+#[test]
+fn a_forward_whose_consumer_is_removed_goes_on_at_its_place() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["200 OK", "503 busy\r\nretry-after: 6"]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+    node.ok("pub ops.alerts one && u pub ops.alerts two");
+    assert_eq!(receiver.bodies(), ["one", "two"]);
+
+    node.ok("consumer remove ops.alerts gate-a --yes && u pub ops.alerts three");
+
+    gate.logs("is created again");
+    let mut bodies = std::iter::repeat_with(|| receiver.next().body);
+    assert_eq!(bodies.find(|body| body != "two").unwrap(), "three");
+}
+
+#[test]
+fn a_forward_that_is_added_without_its_secret_keeps_its_messages() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&[]);
+    let gate = Gate::start(&node, "");
+    let config = node.path().join("gate.toml");
+    let before = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, format!("{before}\n{}secret_file = 'hook.secret'\n", receiver.forward("body"))).unwrap();
+    until("the consumer exists", || consumer(&node).as_object().map(drop));
+
+    node.ok("pub ops.alerts early");
+    assert_eq!(gate.post("/rooms/ops.alerts/consumers/gate-a/fetch", "").code(403), "FORBIDDEN");
+    secret(&node);
+
+    assert_eq!(receiver.bodies(), ["early"]);
+}

@@ -49,6 +49,10 @@ fn workers_questions_and_files() {
         gate.get(&format!("/rooms/ops.jobs/files/{sequence}")).code(404);
     }
     assert_eq!(gate.send("PUT", "/rooms/ops.jobs/files/..%2fx", &[], b"x").code(400), "INVALID");
+    let upload = |key| gate.send("PUT", "/rooms/ops.jobs/files/x", &[("Idempotency-Key", key)], b"x");
+    assert_eq!([upload("k").json(200)["duplicate"].clone(), upload("k").json(200)["duplicate"].clone()], [false, true]);
+    assert_eq!(upload("\"\"").code(400), "INVALID");
+    assert_eq!(gate.send("PUT", "/rooms/ops.jobs/files/x?ttl=1s", &[], b"x").code(400), "INVALID");
     let paths = gate.get("/openapi.json").json(200)["paths"].as_object().unwrap().len();
     assert!(paths > 5);
 }

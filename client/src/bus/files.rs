@@ -5,9 +5,10 @@ use bytes::Bytes;
 use futures::{Stream, stream};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use unibus_proto::position::Sequence;
+use unibus_proto::v1::Blob;
 
 use super::{Entry, Unibus, invalid, room_id};
-use crate::{BlobReader, BlobWriter, Error, Message, Received, RoomPublisher, TokioPlatform};
+use crate::{BlobReader, BlobWriter, Client, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
 
 /// Bytes that are read from a source at a time: one part of a file.
 const READ_BYTES: usize = 256 << 10;
@@ -24,6 +25,7 @@ pub struct StoredFile {
 
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish).
 pub struct FileWriter<'a> {
+    client: Client,
     publisher: &'a RoomPublisher,
     parts: BlobWriter,
 }
@@ -95,7 +97,7 @@ impl Unibus {
     /// ```
     pub async fn begin_file<'a>(&self, publisher: &'a RoomPublisher, name: &str) -> Result<FileWriter<'a>, Error> {
         let parts = self.client.write_blob(room_id(publisher.room())?, name).await?;
-        Ok(FileWriter { publisher, parts })
+        Ok(FileWriter { client: self.client.clone(), publisher, parts })
     }
 
     /// Begins to download the file that the message at `sequence` names. The error is `INVALID` if there is no file
@@ -170,8 +172,9 @@ impl FileWriter<'_> {
     /// # }
     /// ```
     pub async fn finish(self) -> Result<StoredFile, Error> {
-        let blob = self.parts.finish().await?;
-        let ack = self.publisher.send(Message::of_blob(&blob)).await?;
+        let publisher = self.publisher;
+        let blob = self.stored().await?;
+        let ack = publisher.send(Message::of_blob(&blob)).await?;
         Ok(StoredFile { sequence: ack.sequence, size: blob.size })
     }
 
@@ -188,7 +191,24 @@ impl FileWriter<'_> {
     /// # }
     /// ```
     pub async fn into_message(self) -> Result<Message, Error> {
-        Ok(Message::of_blob(&self.parts.finish().await?))
+        Ok(Message::of_blob(&self.stored().await?))
+    }
+
+    /// Waits until all parts are stored. Fails if the room's retention has deleted the first one meanwhile.
+    async fn stored(self) -> Result<Blob, Error> {
+        let blob = self.parts.finish().await?;
+        let room = self.client.room(room_id(self.publisher.room())?).await;
+        // A user who may only publish cannot look the room up.
+        let floor = room.map_or(0, |room| room.floor);
+        if blob.parts.first().is_some_and(|first| first.first_sequence < floor) {
+            let message = format!(
+                "store the file {:?}: the room's retention deleted its first parts before the last ones were stored; \
+                 raise the limit with `unibusctl room update`",
+                blob.name
+            );
+            return Err(Error::new(ErrorCode::QuotaExceeded, message));
+        }
+        Ok(blob)
     }
 }
 
