@@ -147,6 +147,19 @@ impl Credentials {
         }
     }
 
+    /// Like [`bus`](Self::bus), but signs in first, so that wrong credentials fail here with their remedy.
+    ///
+    /// Cancel safe.
+    pub async fn sign_in(&self, client: Client) -> Result<Unibus, Error> {
+        if let Err(mut error) = client.topology().await {
+            if let Some(remedy) = self.remedy(&error) {
+                error.message = format!("{}; {remedy}", error.message);
+            }
+            return Err(error);
+        }
+        Ok(self.bus(client))
+    }
+
     /// The remedy for an error with which a cluster refuses these credentials; `None` for any other error.
     pub fn remedy(&self, error: &Error) -> Option<String> {
         let user = &self.identity.handle;
@@ -207,13 +220,6 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn from_credentials(credentials: &Credentials) -> Result<Self, Error> {
-        let client = credentials.client(|config| config);
-        if let Err(mut error) = client.topology().await {
-            if let Some(remedy) = credentials.remedy(&error) {
-                error.message = format!("{}; {remedy}", error.message);
-            }
-            return Err(error);
-        }
-        Ok(credentials.bus(client))
+        credentials.sign_in(credentials.client(|config| config)).await
     }
 }
