@@ -12,7 +12,7 @@ fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
         let (name, path) = (entry.file_name(), entry.path());
-        let is_ours = name != "target" && !name.to_string_lossy().starts_with('.');
+        let is_ours = name != "target" && name != "node_modules" && !name.to_string_lossy().starts_with('.');
         if is_ours && path.is_dir() {
             found.extend(files(&path, ending));
         } else if is_ours && name.to_string_lossy().ends_with(ending) {

@@ -37,4 +37,31 @@ void unibus_unsubscribe(unibus_subscription *subscription);
 /* Close subscriptions first. */
 void unibus_close(unibus_client *client);
 
+/* The functions below never wait for the cluster, and have the whole SDK: workers, services, files and members.
+ * docs/internals/bindings.md specifies their calls and results. Any thread may call them. An engine is one connection;
+ * its handle is checked, and is invalid in a forked child. */
+
+/* The version of these functions, their calls and their results. */
+uint32_t unibus_abi_version(void);
+
+/* Starts an engine; 0 if the process cannot have more threads or descriptors. */
+uint64_t unibus_start(void);
+
+/* Begins the call `id`, or gives it input. The bytes are copied. 0, or -1 if there is no such engine. */
+int32_t unibus_submit(uint64_t engine, uint64_t id, const uint8_t *json, size_t json_length, const uint8_t *body,
+                      size_t body_length);
+
+/* Ends a call. Results that it has already queued still arrive. */
+void unibus_cancel(uint64_t engine, uint64_t id);
+
+/* Waits up to `wait_ms` for results, copies whole frames into `buffer`, and returns their bytes. A number above
+ * `capacity` is the size of the next frame, and nothing was copied. -1 if there is no such engine, or it was stopped. */
+int64_t unibus_poll(uint64_t engine, uint8_t *buffer, size_t capacity, uint32_t wait_ms);
+
+/* A descriptor that is readable while results wait, or -1. Neither read nor close it; unibus_stop closes it. */
+int32_t unibus_wake_fd(uint64_t engine);
+
+/* Ends all calls of an engine at once. The call `close` first waits for the messages in flight. */
+void unibus_stop(uint64_t engine);
+
 #endif

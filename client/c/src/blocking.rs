@@ -1,0 +1,277 @@
+//! The C functions that wait for their answers. `unibus.h` documents each one; this file converts pointers into values,
+//! and answers into JSON.
+
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString, c_char};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::sync::Mutex;
+use unibus_client::{Credentials, Error, ErrorCode, Item, Message, Messages, RoomPublisher, Unibus};
+use unibus_proto::files::Identity;
+
+/// A signed-in client.
+pub struct UnibusClient {
+    runtime: Arc<Runtime>,
+    bus: Unibus,
+    /// One publisher for each room, as order and retries belong to it.
+    publishers: Mutex<BTreeMap<String, Arc<RoomPublisher>>>,
+}
+
+/// An open subscription.
+pub struct UnibusSubscription {
+    runtime: Arc<Runtime>,
+    messages: Messages,
+}
+
+#[allow(clippy::disallowed_methods, reason = "programs live in real time")]
+async fn sleep(wait: Duration) {
+    tokio::time::sleep(wait).await;
+}
+
+fn invalid(message: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::Invalid, message.to_string())
+}
+
+fn open(identity: &str, ca: &str, nodes: &str, keys: &str) -> Result<UnibusClient, Error> {
+    let identity = Path::new(identity);
+    let trust = Credentials::trust_beside(identity)?;
+    let identity = Identity::load(identity).map_err(invalid)?;
+    let nodes = nodes.split(',').map(str::trim);
+    UnibusClient::open(async {
+        Ok(Unibus::from_identity(identity, Path::new(ca), nodes).await?.keys_in(keys).trusting(trust))
+    })
+}
+
+impl UnibusClient {
+    fn open(sign_in: impl Future<Output = Result<Unibus, Error>>) -> Result<Self, Error> {
+        let runtime = Runtime::new().map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))?;
+        let bus = runtime.block_on(sign_in)?;
+        Ok(Self { runtime: Arc::new(runtime), bus, publishers: Mutex::default() })
+    }
+
+    async fn publisher(&self, room: &str) -> Result<Arc<RoomPublisher>, Error> {
+        let mut publishers = self.publishers.lock().await;
+        if let Some(publisher) = publishers.get(room) {
+            return Ok(publisher.clone());
+        }
+        let opened = Arc::new(self.bus.publisher(room).await?);
+        publishers.insert(room.into(), opened.clone());
+        Ok(opened)
+    }
+
+    async fn publish(&self, room: &str, body: Vec<u8>) -> Result<Value, Error> {
+        let published = self.publisher(room).await?.send(Message::new(body)).await;
+        if published.is_err() {
+            // A publisher that gave up publishes nothing any more.
+            self.publishers.lock().await.remove(room);
+        }
+        published.map(|ack| json!({ "sequence": ack.sequence.0 }))
+    }
+
+    async fn subscribe(&self, filter: &str, from: &str) -> Result<UnibusSubscription, Error> {
+        let subscribe = self.bus.subscribe(filter);
+        let subscribe =
+            match from {
+                "latest" => subscribe,
+                "earliest" => subscribe.from_earliest(),
+                sequence => subscribe.from_sequence(sequence.parse().map_err(|_| {
+                    invalid(format!("from: found {sequence:?}, expected latest, earliest or a sequence"))
+                })?),
+            };
+        Ok(UnibusSubscription { runtime: self.runtime.clone(), messages: subscribe.await? })
+    }
+}
+
+impl UnibusSubscription {
+    /// The next message; `None` if none arrives within `wait`.
+    async fn next(&mut self, wait: Duration) -> Result<Option<Value>, Error> {
+        let mut end = std::pin::pin!(sleep(wait));
+        loop {
+            let item = tokio::select! {
+                biased;
+                item = self.messages.next_item() => item.ok_or_else(|| invalid("the subscription has ended"))?,
+                () = &mut end => return Ok(None),
+            };
+            let (item, refusal) = item?;
+            match item {
+                Item::Roster(_) => {}
+                Item::CaughtUp => return Ok(Some(json!({ "caught_up": true }))),
+                Item::Message(message) => {
+                    let headers: Vec<_> = message.headers.iter().map(|header| [&header.name, &header.value]).collect();
+                    let mut value = json!({
+                        "subject": &*message.subject,
+                        "sequence": message.sequence.0,
+                        "time_ms": message.time_ms,
+                        "user": &*message.user,
+                        "device": message.device.to_string(),
+                        "headers": headers,
+                    });
+                    match refusal {
+                        Some(refusal) => value["refused"] = refusal.as_str().into(),
+                        None => value["body"] = BASE64.encode(&message.body).into(),
+                    }
+                    return Ok(Some(value));
+                }
+            }
+        }
+    }
+}
+
+fn to_c(value: &Value) -> *mut c_char {
+    // JSON escapes zero bytes.
+    CString::new(value.to_string()).unwrap_or_default().into_raw()
+}
+
+fn answer(result: Result<Value, Error>) -> *mut c_char {
+    to_c(&result.unwrap_or_else(|error| json!({ "error": { "code": error.code.as_str(), "message": error.message } })))
+}
+
+/// The text at a pointer of the caller.
+///
+/// # Safety
+/// `text` is null, or points to bytes that end with a zero.
+unsafe fn text<'a>(text: *const c_char) -> Result<&'a str, Error> {
+    if text.is_null() {
+        return Err(invalid("found NULL, expected text"));
+    }
+    // SAFETY: as required above.
+    unsafe { CStr::from_ptr(text) }.to_str().map_err(|_| invalid("text: expected UTF-8"))
+}
+
+/// Returns a value to the caller, or stores its error in `error`.
+///
+/// # Safety
+/// `error` is null, or can be written to.
+unsafe fn hand_over<T>(made: Result<T, Error>, error: *mut *mut c_char) -> *mut T {
+    match made {
+        Ok(made) => Box::into_raw(Box::new(made)),
+        Err(why) => {
+            if !error.is_null() {
+                // SAFETY: as required above.
+                unsafe { *error = answer(Err(why)) };
+            }
+            std::ptr::null_mut()
+        }
+    }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_open(
+    identity: *const c_char,
+    ca: *const c_char,
+    nodes: *const c_char,
+    keys: *const c_char,
+    error: *mut *mut c_char,
+) -> *mut UnibusClient {
+    // SAFETY: the caller passes text, and a place for an error.
+    unsafe {
+        let opened = (|| open(text(identity)?, text(ca)?, text(nodes)?, text(keys)?))();
+        hand_over(opened, error)
+    }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_open_from_env(error: *mut *mut c_char) -> *mut UnibusClient {
+    // SAFETY: the caller passes a place for an error.
+    unsafe { hand_over(UnibusClient::open(Unibus::from_env()), error) }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_publish(
+    client: *const UnibusClient,
+    subject: *const c_char,
+    body: *const u8,
+    length: usize,
+) -> *mut c_char {
+    // SAFETY: the client was opened and not closed, and the body has `length` bytes.
+    let (client, subject, body) = unsafe {
+        let body = if length == 0 { &[][..] } else { std::slice::from_raw_parts(body, length) };
+        (&*client, text(subject), body.to_vec())
+    };
+    answer(subject.and_then(|subject| client.runtime.block_on(client.publish(subject, body))))
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_subscribe(
+    client: *const UnibusClient,
+    filter: *const c_char,
+    from: *const c_char,
+    error: *mut *mut c_char,
+) -> *mut UnibusSubscription {
+    // SAFETY: the client was opened and not closed; the other arguments are text, and a place for an error.
+    unsafe {
+        let client = &*client;
+        let opened = (|| client.runtime.block_on(client.subscribe(text(filter)?, text(from)?)))();
+        hand_over(opened, error)
+    }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_next(subscription: *mut UnibusSubscription, wait_ms: u32) -> *mut c_char {
+    // SAFETY: the subscription was opened and not closed, and no other thread uses it.
+    let subscription = unsafe { &mut *subscription };
+    let (runtime, wait) = (subscription.runtime.clone(), Duration::from_millis(wait_ms.into()));
+    runtime.block_on(subscription.next(wait)).transpose().map_or(std::ptr::null_mut(), answer)
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_free(text: *mut c_char) {
+    if !text.is_null() {
+        // SAFETY: it came from `to_c`, and was not freed before.
+        drop(unsafe { CString::from_raw(text) });
+    }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_unsubscribe(subscription: *mut UnibusSubscription) {
+    if !subscription.is_null() {
+        // SAFETY: it came from `unibus_subscribe`, and was not closed before.
+        drop(unsafe { Box::from_raw(subscription) });
+    }
+}
+
+/// See `unibus.h`.
+///
+/// # Safety
+/// As required there.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn unibus_close(client: *mut UnibusClient) {
+    if !client.is_null() {
+        // SAFETY: it came from `unibus_open`, and was not closed before.
+        drop(unsafe { Box::from_raw(client) });
+    }
+}

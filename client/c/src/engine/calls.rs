@@ -1,0 +1,123 @@
+//! Carries out a call. The short ones are here: connecting, rooms, members and requests.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use unibus_client::proto::subject::SubjectFilter;
+use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
+use unibus_client::{Credentials, Error, ErrorCode, Unibus};
+
+use super::publishing::check_encrypted;
+use super::reply::{Described, Frame};
+use super::request::{Call, message};
+use super::{Context, Shared, files, handlers, invalid, subscribing};
+
+/// Returns the last result of a call.
+pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Error> {
+    let shared = context.shared.clone();
+    let bus = shared.bus();
+    let value = match call {
+        Call::Connect { profile, timeout_ms } => connect(&shared, profile, timeout_ms).await?,
+        Call::Close { timeout_ms } => {
+            shared.is_closed.store(true, Ordering::Relaxed);
+            shared.lanes.close(Duration::from_millis(timeout_ms)).await?;
+            json!({})
+        }
+
+        Call::Room { room } => describe_room(&bus?.room(&room).await?),
+        Call::EnsureRoom { room, encrypted, stored, signed, share_history } => {
+            let policy =
+                RoomPolicy { encrypt: encrypted, persist: stored, sign: signed, share_history, retention: None };
+            describe_room(&bus?.ensure_room(&room, policy).await?.room)
+        }
+        Call::RemoveRoom { room } => bus?.remove_room(&room).await.map(|()| json!({}))?,
+        Call::ListRooms { filter } => {
+            let filter = filter.as_deref().map(parse_filter).transpose()?;
+            let rooms = bus?.client().list_rooms(filter.as_ref()).await?;
+            json!({ "rooms": rooms.iter().map(describe_room).collect::<Vec<_>>() })
+        }
+        Call::Members { room } => {
+            json!({ "members": bus?.members(&room).await?.iter().map(describe_member).collect::<Vec<_>>() })
+        }
+        Call::AddMember { room, user, role } => add_member(bus?, &room, &user, role.into()).await?,
+        Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
+
+        Call::Request { to, headers, timeout_ms } => {
+            let bus = bus?;
+            // The lookup costs a round trip, so only a room that was seen encrypted has it.
+            if to.encrypted {
+                check_encrypted(&to, &bus.room(&to.room).await?)?;
+            }
+            let reply = bus.request(&to.room, message(headers, body), Duration::from_millis(timeout_ms)).await?;
+            let encrypted = shared.is_encrypted(reply.message.room_id).await;
+            let value = json!({ "message": Described::of(&reply.message, encrypted, None), "failed": reply.failed });
+            return Ok(Frame::of(&value).with_body(reply.message.body));
+        }
+        Call::Subscribe { filter, start, until_end } => {
+            let subscribe = bus?.subscribe(&filter).start(start.into());
+            return subscribing::run(if until_end { subscribe.until_end() } else { subscribe }, context).await;
+        }
+        Call::Work(work) => return handlers::work(bus?, work, context).await,
+        Call::Serve { to, parallel, timeout_ms } => {
+            return handlers::serve(bus?, &to, parallel, Duration::from_millis(timeout_ms), context).await;
+        }
+        Call::PutFile { to, name } => return files::put(bus?, &to, &name, context).await,
+        Call::GetFile { room, sequence } => return files::get(bus?, &room, sequence, context).await,
+    };
+    Ok(Frame::of(&value))
+}
+
+/// Parses a filter of subjects.
+pub fn parse_filter(text: &str) -> Result<SubjectFilter, Error> {
+    text.parse().map_err(|error| invalid(format!("filter {text:?}: {error}")))
+}
+
+async fn connect(shared: &Shared, profile: Option<String>, timeout_ms: Option<u64>) -> Result<Value, Error> {
+    let load = move || profile.map_or_else(Credentials::from_env, |name| Credentials::from_profile(&name));
+    let loaded = tokio::task::spawn_blocking(load).await;
+    let credentials =
+        loaded.map_err(|error| Error::new(ErrorCode::Internal, format!("load credentials: {error}")))??;
+
+    let client = credentials.client(|config| match timeout_ms {
+        Some(timeout_ms) => config.patience(Duration::from_millis(timeout_ms)),
+        None => config,
+    });
+    let bus = credentials.sign_in(client).await?;
+    let user = bus.identity().handle.to_string();
+    shared.bus.set(bus).map_err(|_| invalid("connect: this engine is connected already; start another one"))?;
+    Ok(json!({ "user": user }))
+}
+
+async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Result<Value, Error> {
+    let Err(mut error) = bus.add_member(room, user, role).await?.history else { return Ok(json!({})) };
+    error.message = format!(
+        "{user} is a member of {room} now, but was not given its history: {}; to try again, run: unibusctl room member \
+         share {room} {user}",
+        error.message
+    );
+    error.outcome = unibus_client::proto::code::Outcome::Unknown;
+    Err(error)
+}
+
+fn describe_room(room: &Room) -> Value {
+    let policy = room.policy.unwrap_or_default();
+    json!({
+        "subject": room.subject,
+        "encrypted": policy.encrypt,
+        "stored": policy.persist,
+        "signed": policy.sign,
+        "share_history": policy.share_history,
+        "head": room.head,
+    })
+}
+
+fn describe_member(member: &RoomMember) -> Value {
+    let role = match member.role() {
+        RoomRole::Admin => "admin",
+        RoomRole::Member => "member",
+        _ => "reader",
+    };
+    json!({ "user": member.user, "role": role })
+}

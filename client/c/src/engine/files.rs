@@ -1,0 +1,42 @@
+//! Uploads and downloads, piece by piece.
+
+use serde_json::json;
+use unibus_client::{Error, Unibus};
+
+use super::publishing::check_encrypted;
+use super::reply::Frame;
+use super::request::{Destination, Input};
+use super::subscribing::Flow;
+use super::{Context, invalid};
+
+/// Stores the pieces that the host writes. Each `ready` asks for the next one.
+pub async fn put(bus: &Unibus, to: &Destination, name: &str, mut context: Context) -> Result<Frame, Error> {
+    let publisher = bus.publisher(&to.room).await?;
+    check_encrypted(to, publisher.room())?;
+    let mut writer = bus.begin_file(&publisher, name).await?;
+    loop {
+        context.replies.ready();
+        match context.inputs.recv().await {
+            Some((Input::Write, piece)) => writer.write(&piece).await?,
+            Some((Input::Finish, _)) => break,
+            _ => return Err(invalid(format!("put {name} into {}: expected `write` or `finish`", to.room))),
+        }
+    }
+    let file = writer.finish().await?;
+
+    // The file is stored even if this fails, and the nodes then forget the producer later.
+    drop(publisher.release_unconfirmed().await);
+    Ok(Frame::of(&json!({ "sequence": file.sequence.0, "size": file.size })))
+}
+
+/// Queues the pieces of a file. They are verified only when the call is done.
+pub async fn get(bus: &Unibus, room: &str, sequence: u64, context: Context) -> Result<Frame, Error> {
+    let mut file = bus.get_file(room, sequence).await?;
+    let about = json!({ "name": file.name(), "size": file.size() });
+    context.replies.item(Frame::of(&json!({ "ready": true, "file": about })));
+    let mut flow = Flow::new(context);
+    while let Some(piece) = file.next().await? {
+        flow.send(Frame::empty().with_body(piece)).await;
+    }
+    Ok(Frame::of(&about))
+}

@@ -1,0 +1,162 @@
+//! Workers and services whose handlers run in the host. Each job or request is a task, which the host settles.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use unibus_client::proto::id::ConsumerName;
+use unibus_client::proto::v1::ConsumerSettings;
+use unibus_client::{ConsumerUpdate, Error, Job, JobError, Received, Unibus, WorkerEvent};
+
+use super::calls::parse_filter;
+use super::publishing::check_encrypted;
+use super::reply::{Described, Frame, Replies, describe_error};
+use super::request::{Destination, Input, Outcome, Position, Settle, Work, message};
+use super::{Context, Shared, invalid, locked};
+
+/// The tasks of an engine that the host has not settled.
+#[derive(Default)]
+pub struct Handlers {
+    last: AtomicU64,
+    open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
+}
+
+impl Handlers {
+    /// Passes on the result of a task. That of an abandoned task is ignored.
+    pub fn settle(&self, settle: Settle, body: Bytes) {
+        if let Some(waiting) = locked(&self.open).remove(&settle.task) {
+            drop(waiting.send((settle, body)));
+        }
+    }
+}
+
+/// Hands the tasks of one call to the host.
+#[derive(Clone)]
+struct Host {
+    shared: Arc<Shared>,
+    replies: Replies,
+}
+
+/// Tells the host when nobody waits for a task any more.
+struct Awaited<'a>(&'a Host, u64);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        let Self(host, task) = self;
+        if locked(&host.shared.handlers.open).remove(task).is_some() {
+            host.replies.item(Frame::of(&json!({ "abandoned": task })));
+        }
+    }
+}
+
+impl Host {
+    async fn handle(self, message: Received, deliveries: u32) -> (Settle, Bytes) {
+        let encrypted = self.shared.is_encrypted(message.room_id).await;
+        let handlers = &self.shared.handlers;
+        let task = handlers.last.fetch_add(1, Ordering::Relaxed) + 1;
+        let (sender, settled) = oneshot::channel();
+        locked(&handlers.open).insert(task, sender);
+        let _awaited = Awaited(&self, task);
+
+        let item =
+            json!({ "task": task, "message": Described::of(&message, encrypted, None), "deliveries": deliveries });
+        self.replies.item(Frame::of(&item).with_body(message.body));
+        settled.await.expect("the sender is kept until it sends")
+    }
+
+    async fn work_on(self, job: Job) -> Result<(), JobError> {
+        let (Settle { outcome, reason, .. }, _) = self.handle(job.message, job.deliveries).await;
+        match outcome {
+            Outcome::Done => Ok(()),
+            Outcome::Failed => Err(JobError::retry(reason)),
+            Outcome::Dead => Err(JobError::dead_letter(reason)),
+        }
+    }
+}
+
+/// Resolves when the host asks the call to drain.
+async fn draining(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>) {
+    while !matches!(inputs.recv().await, Some((Input::Drain, _)) | None) {}
+}
+
+fn warn(replies: &Replies, error: &Error) {
+    replies.item(Frame::of(&json!({ "warning": describe_error(error) })));
+}
+
+/// Runs a worker until it is drained.
+pub async fn work(bus: &Unibus, work: Work, Context { shared, replies, inputs }: Context) -> Result<Frame, Error> {
+    put_consumer(bus, &work).await?;
+    replies.ready();
+
+    let mut worker = bus.worker(&work.filter, &work.consumer).parallel(work.parallel).shutdown_on(draining(inputs));
+    if let Some(timeout_ms) = work.timeout_ms {
+        worker = worker.job_timeout(Duration::from_millis(timeout_ms));
+    }
+    if work.until_empty {
+        worker = worker.until_empty();
+    }
+    let host = Host { shared, replies: replies.clone() };
+    let worker = worker.on_event(move |event| {
+        if let WorkerEvent::Deferred { message, refusal, .. } = event {
+            warn(&replies, &Error::unreadable(&message, refusal));
+        }
+    });
+    worker.run(|job| host.clone().work_on(job)).await?;
+    Ok(Frame::empty())
+}
+
+/// Creates the consumer unless it exists. An existing one keeps its position, and the settings that are not given.
+async fn put_consumer(bus: &Unibus, work: &Work) -> Result<(), Error> {
+    let filter = parse_filter(&work.filter)?;
+    let name: ConsumerName = work.consumer.parse().map_err(|error| invalid(format!("{error}")))?;
+    let key = work.key.as_deref().unwrap_or_default();
+    let settings = ConsumerSettings {
+        ack_wait_ms: work.ack_wait_ms.unwrap_or_default(),
+        retry_ms: work.retry_ms.unwrap_or_default(),
+        deliveries_max: work.deliveries_max.unwrap_or_default(),
+        ..ConsumerSettings::default()
+    };
+    if let Some(room) = filter.as_subject() {
+        let start = Some(work.start.into());
+        return bus.client().change_ordered_consumer(&room, &name, key, settings, start, false).await.map(drop);
+    }
+
+    if !matches!(work.start, Position::Earliest | Position::Latest) {
+        return Err(invalid(format!("consumer {name} over {filter}: expected the start `earliest` or `latest`")));
+    }
+    let update =
+        ConsumerUpdate::default().settings(settings).key(key).earliest(matches!(work.start, Position::Earliest));
+    bus.client().put_filter_consumer(&filter, &name, update).await
+}
+
+/// Answers requests until the service is drained.
+pub async fn serve(
+    bus: &Unibus,
+    to: &Destination,
+    parallel: usize,
+    timeout: Duration,
+    Context { shared, replies, inputs }: Context,
+) -> Result<Frame, Error> {
+    check_encrypted(to, &bus.room(&to.room).await?)?;
+    let service = bus.serve(&to.room).await?.parallel(parallel);
+    replies.ready();
+
+    let host = Host { shared, replies: replies.clone() };
+    let service = service.on_unreadable(move |_, error| warn(&replies, &error));
+    let answer = |request: unibus_client::Request| {
+        let settled = tokio::time::timeout(timeout, host.clone().handle(request.message, 1));
+        async move {
+            match settled.await {
+                Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(message(headers, body)),
+                Ok((Settle { reason, .. }, _)) => Err(reason),
+                Err(_) => Err(format!("the handler did not finish within {timeout:?}")),
+            }
+        }
+    };
+    service.run_until(draining(inputs), answer).await?;
+    Ok(Frame::empty())
+}

@@ -1,0 +1,191 @@
+//! Runs the calls of one connection on threads of its own. It never calls into its host: results wait in a queue, which
+//! the host empties. `docs/internals/bindings.md` specifies the calls and their results.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the host is not simulated")]
+
+mod calls;
+mod files;
+mod handlers;
+mod outbox;
+mod publishing;
+mod reply;
+mod request;
+mod subscribing;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use futures::FutureExt;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use unibus_client::proto::id::RoomId;
+use unibus_client::{Error, ErrorCode, Unibus};
+
+use handlers::Handlers;
+pub use outbox::{Outbox, Taken};
+use publishing::Lanes;
+use reply::{Frame, Replies};
+use request::{Call, Input, Request};
+
+/// The version of the functions, calls and results. A host refuses a library of another version.
+pub const ABI_VERSION: u32 = 1;
+/// A server may fork dozens of workers, and one host thread cannot keep more of these busy.
+const THREADS_MAX: usize = 4;
+
+/// One connection with its threads.
+pub struct Engine {
+    /// `None` once the engine is stopped.
+    runtime: Mutex<Option<Runtime>>,
+    spawner: Handle,
+    shared: Arc<Shared>,
+}
+
+/// The state that all calls of an engine share.
+struct Shared {
+    outbox: Arc<Outbox>,
+    bus: OnceLock<Unibus>,
+    is_closed: AtomicBool,
+    running: Mutex<BTreeMap<u64, Running>>,
+    lanes: Lanes,
+    handlers: Handlers,
+    /// Whether each room from which a message has come is encrypted.
+    encrypted: Mutex<BTreeMap<RoomId, bool>>,
+}
+
+/// A call that has a task of its own.
+struct Running {
+    task: AbortHandle,
+    inputs: mpsc::UnboundedSender<(Input, Bytes)>,
+}
+
+/// The means of a running call.
+struct Context {
+    shared: Arc<Shared>,
+    replies: Replies,
+    inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
+}
+
+/// Locks a mutex also after a panic, which ends only the call that it happened in.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(ErrorCode::Invalid, message)
+}
+
+/// Awaits work, and turns its panic into an error.
+async fn unpanicked<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let bug = "the unibus library has panicked; report this bug with the text on standard error";
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| Err(Error::new(ErrorCode::Internal, bug)))
+}
+
+impl Engine {
+    /// Starts the threads. Nothing is sent before the call `connect`.
+    pub fn start(outbox: Outbox) -> io::Result<Self> {
+        let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(THREADS_MAX));
+        let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name("unibus").enable_all().build()?;
+        let shared = Shared {
+            outbox: Arc::new(outbox),
+            bus: OnceLock::new(),
+            is_closed: AtomicBool::new(false),
+            running: Mutex::default(),
+            lanes: Lanes::default(),
+            handlers: Handlers::default(),
+            encrypted: Mutex::default(),
+        };
+        Ok(Self { spawner: runtime.handle().clone(), runtime: Mutex::new(Some(runtime)), shared: Arc::new(shared) })
+    }
+
+    /// The queue of results.
+    pub fn outbox(&self) -> &Outbox {
+        &self.shared.outbox
+    }
+
+    /// Begins a call, or gives input to a running one. Never waits.
+    pub fn submit(&self, id: u64, json: &[u8], body: Bytes) {
+        let _in_runtime = self.spawner.enter();
+        let replies = Replies::new(self.shared.outbox.clone(), id);
+        match Request::parse(json) {
+            Ok(Request::Publish(publish)) => match self.shared.bus() {
+                Ok(bus) => self.shared.lanes.publish(bus, publish, body, replies),
+                Err(error) => replies.end(Err(error)),
+            },
+            Ok(Request::Call(call)) => self.begin(id, call, body, replies),
+            Ok(Request::Settle(settle)) => self.shared.handlers.settle(settle, body),
+            Ok(Request::Input(input)) => {
+                // The call may have ended just now, and its host learns that from the queue.
+                if let Some(running) = locked(&self.shared.running).get(&id) {
+                    drop(running.inputs.send((input, body)));
+                }
+            }
+            Err(error) => {
+                // The failure ends the call, also if the request was input for a running one.
+                self.cancel(id);
+                replies.end(Err(error));
+            }
+        }
+    }
+
+    fn begin(&self, id: u64, call: Call, body: Bytes, replies: Replies) {
+        let (sender, inputs) = mpsc::unbounded_channel();
+        let shared = self.shared.clone();
+        let context = Context { shared: shared.clone(), replies: replies.clone(), inputs };
+        // The task removes its entry, and so must not end before the entry is there.
+        let mut running = locked(&self.shared.running);
+        let task = tokio::spawn(async move {
+            let ended: Result<Frame, Error> = unpanicked(Box::pin(calls::run(call, body, context))).await;
+            locked(&shared.running).remove(&id);
+            replies.end(ended);
+        });
+        running.insert(id, Running { task: task.abort_handle(), inputs: sender });
+    }
+
+    /// Ends a call. Results that it has queued still arrive, and a publish goes on.
+    pub fn cancel(&self, id: u64) {
+        if let Some(running) = locked(&self.shared.running).remove(&id) {
+            running.task.abort();
+        }
+    }
+
+    /// Ends all calls and connections, without waiting for the threads.
+    pub fn stop(&self) {
+        self.shared.outbox.close();
+        if let Some(runtime) = locked(&self.runtime).take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Shared {
+    fn bus(&self) -> Result<&Unibus, Error> {
+        let bus = self.bus.get().filter(|_| !self.is_closed.load(Ordering::Relaxed));
+        bus.ok_or_else(|| invalid("the connection is closed; connect again"))
+    }
+
+    /// Returns whether a room is encrypted. One that cannot be looked up counts as encrypted, so that no answer to its
+    /// messages goes out in plaintext.
+    async fn is_encrypted(&self, room: RoomId) -> bool {
+        if let Some(known) = locked(&self.encrypted).get(&room) {
+            return *known;
+        }
+        let Some(bus) = self.bus.get() else { return true };
+        let is_encrypted = match bus.room_by_id(room).await {
+            Ok(found) => found.policy.is_none_or(|policy| policy.encrypt),
+            Err(error) if error.is_transient() => return true,
+            Err(_) => true,
+        };
+        locked(&self.encrypted).insert(room, is_encrypted);
+        is_encrypted
+    }
+}

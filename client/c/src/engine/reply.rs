@@ -1,0 +1,135 @@
+//! The results of a call, in the form in which the host reads them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde_json::{Value, json};
+use unibus_client::e2e::Refusal;
+use unibus_client::{Error, Received};
+
+use super::Outbox;
+
+/// Bytes before a frame's JSON: the call's id, the kind, and the lengths of the JSON and of the body.
+const HEAD_BYTES: usize = 20;
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Done = 0,
+    Failed = 1,
+    Item = 2,
+}
+
+/// The content of a result.
+pub struct Frame {
+    json: Vec<u8>,
+    body: Bytes,
+}
+
+impl Frame {
+    /// A result without a body.
+    pub fn of(value: &impl Serialize) -> Self {
+        Self { json: serde_json::to_vec(value).expect("results have text keys only"), body: Bytes::new() }
+    }
+
+    /// A result without content.
+    pub fn empty() -> Self {
+        Self::of(&json!({}))
+    }
+
+    /// Adds a body.
+    pub fn with_body(self, body: Bytes) -> Self {
+        Self { body, ..self }
+    }
+
+    /// The credit that the frame costs.
+    pub fn size(&self) -> usize {
+        self.json.len() + self.body.len()
+    }
+}
+
+/// Queues the results of one call.
+#[derive(Clone)]
+pub struct Replies {
+    outbox: Arc<Outbox>,
+    id: u64,
+}
+
+impl Replies {
+    /// Creates it for the call with this id.
+    pub fn new(outbox: Arc<Outbox>, id: u64) -> Self {
+        Self { outbox, id }
+    }
+
+    /// Queues a result after which the call goes on.
+    pub fn item(&self, frame: Frame) {
+        self.push(Kind::Item, &frame);
+    }
+
+    /// Tells the host that a subscription, worker, service or upload has begun.
+    pub fn ready(&self) {
+        self.item(Frame::of(&json!({ "ready": true })));
+    }
+
+    /// Queues the last result.
+    pub fn end(self, ended: Result<Frame, Error>) {
+        match ended {
+            Ok(frame) => self.push(Kind::Done, &frame),
+            Err(error) => self.push(Kind::Failed, &Frame::of(&describe_error(&error))),
+        }
+    }
+
+    fn push(&self, kind: Kind, frame: &Frame) {
+        let mut bytes = Vec::with_capacity(HEAD_BYTES + frame.size());
+        bytes.extend(self.id.to_le_bytes());
+        for number in [kind as usize, frame.json.len(), frame.body.len()] {
+            bytes.extend((number as u32).to_le_bytes());
+        }
+        bytes.extend_from_slice(&frame.json);
+        bytes.extend_from_slice(&frame.body);
+        self.outbox.push(bytes);
+    }
+}
+
+/// An error with the answers that it gives.
+pub fn describe_error(error: &Error) -> Value {
+    json!({
+        "code": error.code.as_str(),
+        "message": error.message,
+        "retry": error.retry().as_str(),
+        "happened": error.happened().as_str(),
+        "remedy": error.remedy(),
+        "refusal": error.refusal().map(Refusal::as_str),
+    })
+}
+
+/// A message without its body.
+#[derive(Serialize)]
+pub struct Described<'a> {
+    subject: &'a str,
+    sequence: u64,
+    time_ms: u64,
+    user: &'a str,
+    encrypted: bool,
+    headers: Vec<[&'a str; 2]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreadable: Option<Value>,
+}
+
+impl<'a> Described<'a> {
+    /// Describes a message, which is unreadable if it has a refusal.
+    pub fn of(message: &'a Received, encrypted: bool, refusal: Option<Refusal>) -> Self {
+        Self {
+            subject: &message.subject,
+            sequence: message.sequence.0,
+            time_ms: message.time_ms,
+            user: &message.user,
+            encrypted,
+            headers: message.headers.iter().map(|header| [&*header.name, &*header.value]).collect(),
+            file: message.blob().map(|blob| json!({ "name": blob.name, "size": blob.size })),
+            unreadable: refusal.map(|refusal| describe_error(&Error::unreadable(message, refusal))),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The requests of a host: JSON objects whose field `op` names the kind.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use unibus_client::proto::position::Sequence;
+use unibus_client::proto::v1::{Header, RoomRole};
+use unibus_client::{Error, Message, Start};
+
+use super::invalid;
+
+/// Names and values of headers, in their order.
+pub type Headers = Vec<(String, String)>;
+
+/// Any request.
+pub enum Request {
+    /// A call that keeps its order among the publishes to its room.
+    Publish(Publish),
+    /// A call that runs by itself.
+    Call(Call),
+    /// Input for the running call that has the request's id.
+    Input(Input),
+    /// The result of a handler.
+    Settle(Settle),
+}
+
+impl Request {
+    /// Parses a request.
+    pub fn parse(json: &[u8]) -> Result<Self, Error> {
+        #[derive(Deserialize)]
+        struct Named<'a> {
+            op: &'a str,
+        }
+
+        let op = serde_json::from_slice::<Named>(json).map_or("call", |named| named.op);
+        let parsed = match op {
+            "publish" => serde_json::from_slice(json).map(Self::Publish),
+            "settle" => serde_json::from_slice(json).map(Self::Settle),
+            "credit" | "drain" | "write" | "finish" => serde_json::from_slice(json).map(Self::Input),
+            _ => serde_json::from_slice(json).map(Self::Call),
+        };
+        parsed.map_err(|error| invalid(format!("{op}: an argument is invalid: {error}")))
+    }
+}
+
+/// The room to which a call writes.
+#[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Destination {
+    pub room: String,
+    /// True if the host has seen the room encrypted. A plaintext room that has replaced it is then refused.
+    #[serde(default)]
+    pub encrypted: bool,
+}
+
+/// A message to publish; the request's body is its body.
+#[derive(Deserialize)]
+pub struct Publish {
+    pub to: Destination,
+    #[serde(default)]
+    pub headers: Headers,
+    pub id: Option<String>,
+    pub ttl_ms: Option<u64>,
+}
+
+/// The calls other than `publish`.
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+pub enum Call {
+    Connect { profile: Option<String>, timeout_ms: Option<u64> },
+    Close { timeout_ms: u64 },
+    Room { room: String },
+    EnsureRoom { room: String, encrypted: bool, stored: bool, signed: bool, share_history: bool },
+    RemoveRoom { room: String },
+    ListRooms { filter: Option<String> },
+    Members { room: String },
+    AddMember { room: String, user: String, role: Role },
+    RemoveMember { room: String, user: String },
+    Subscribe { filter: String, start: Position, until_end: bool },
+    Work(Work),
+    Serve { to: Destination, parallel: usize, timeout_ms: u64 },
+    Request { to: Destination, headers: Headers, timeout_ms: u64 },
+    PutFile { to: Destination, name: String },
+    GetFile { room: String, sequence: u64 },
+}
+
+/// A worker, and the consumer that is created for it unless one has this name.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Work {
+    pub filter: String,
+    pub consumer: String,
+    pub start: Position,
+    pub key: Option<String>,
+    pub ack_wait_ms: Option<u64>,
+    pub retry_ms: Option<u64>,
+    pub deliveries_max: Option<u32>,
+    pub parallel: usize,
+    pub timeout_ms: Option<u64>,
+    pub until_empty: bool,
+}
+
+/// Input for a running call.
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+pub enum Input {
+    /// The host has consumed frames of this many bytes.
+    Credit { bytes: usize },
+    /// A worker or service ends once its running handlers have.
+    Drain,
+    /// The request's body is the next piece of a file.
+    Write,
+    /// A file is complete.
+    Finish,
+}
+
+/// The result of a handler; the request's body is a service's answer.
+#[derive(Deserialize)]
+pub struct Settle {
+    pub task: u64,
+    pub outcome: Outcome,
+    /// Nodes can read the reason of a job.
+    #[serde(default)]
+    pub reason: String,
+    #[serde(default)]
+    pub headers: Headers,
+}
+
+/// The ways in which a handler ends.
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    Done,
+    Failed,
+    Dead,
+}
+
+/// A member's role.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    Reader,
+    Member,
+    Admin,
+}
+
+impl From<Role> for RoomRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Reader => Self::Reader,
+            Role::Member => Self::Member,
+            Role::Admin => Self::Admin,
+        }
+    }
+}
+
+/// The place at which a subscription or a new consumer begins.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Position {
+    Earliest,
+    Latest,
+    Sequence(u64),
+    TimeMs(u64),
+}
+
+impl From<Position> for Start {
+    fn from(position: Position) -> Self {
+        match position {
+            Position::Earliest => Self::Earliest,
+            Position::Latest => Self::Latest,
+            Position::Sequence(sequence) => Self::Sequence(Sequence(sequence)),
+            Position::TimeMs(time_ms) => Self::TimeMs(time_ms),
+        }
+    }
+}
+
+/// The message with these headers and this body.
+pub fn message(headers: Headers, body: Bytes) -> Message {
+    Message { headers: headers.into_iter().map(|(name, value)| Header { name, value }).collect(), body }
+}

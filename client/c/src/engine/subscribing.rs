@@ -1,0 +1,69 @@
+//! Subscriptions, and the credit that keeps a slow host from filling its memory.
+
+use serde::Serialize;
+use serde_json::json;
+use unibus_client::{Error, Item, Subscribe};
+
+use super::Context;
+use super::reply::{Described, Frame};
+use super::request::Input;
+
+/// Bytes of items that a call queues before the host has consumed any.
+const WINDOW_BYTES: usize = 1 << 20;
+
+/// Queues the items of a call only as fast as the host consumes them.
+pub struct Flow {
+    context: Context,
+    unconsumed: usize,
+}
+
+impl Flow {
+    /// Begins with a full window.
+    pub fn new(context: Context) -> Self {
+        Self { context, unconsumed: 0 }
+    }
+
+    /// Queues an item, and waits while the window is used up.
+    pub async fn send(&mut self, item: Frame) {
+        self.unconsumed += item.size();
+        self.context.replies.item(item);
+        while self.unconsumed >= WINDOW_BYTES {
+            match self.context.inputs.recv().await {
+                Some((Input::Credit { bytes }, _)) => self.unconsumed = self.unconsumed.saturating_sub(bytes),
+                Some(_) => {}
+                // The call was cancelled, and its task is about to end.
+                None => std::future::pending().await,
+            }
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Delivered<'a> {
+    message: Described<'a>,
+}
+
+/// Queues the messages of a subscription until it ends.
+pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error> {
+    let mut messages = subscribe.await?;
+    context.replies.ready();
+    let shared = context.shared.clone();
+    let mut flow = Flow::new(context);
+    while let Some(item) = messages.next_item().await {
+        let frame = match item {
+            Ok((Item::Message(message), refusal)) => {
+                let encrypted = shared.is_encrypted(message.room_id).await;
+                Frame::of(&Delivered { message: Described::of(&message, encrypted, refusal) }).with_body(message.body)
+            }
+            Ok(_) => continue,
+            Err(error) => {
+                let Some(cut) = error.cut() else { return Err(error) };
+                let cut = json!({ "sequence": cut.0, "message": error.message });
+                Frame::of(&json!({ "cut": cut }))
+            }
+        };
+        flow.send(frame).await;
+    }
+    messages.finish().await?;
+    Ok(Frame::empty())
+}

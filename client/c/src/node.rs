@@ -1,0 +1,62 @@
+//! The library as an addon of Node.js. Its symbols are looked up when Node loads it, so other hosts need no Node.
+#![cfg_attr(test, allow(dead_code, reason = "only the addon's registration uses these, and tests have none"))]
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use napi::bindgen_prelude::{Buffer, Function};
+use napi::threadsafe_function::ThreadsafeFunctionCallMode;
+use napi::{Error, Result};
+use napi_derive::napi;
+
+use crate::engine::{self, ABI_VERSION, Outbox};
+
+/// The version of the calls and results.
+#[napi]
+fn abi_version() -> u32 {
+    ABI_VERSION
+}
+
+/// One connection. It stops when it is collected, and when its thread of JavaScript ends.
+#[napi]
+struct Engine(engine::Engine);
+
+#[napi]
+impl Engine {
+    /// Starts an engine. `wake` is called when results wait, and does not keep the event loop running.
+    #[napi(constructor, catch_unwind)]
+    pub fn new(wake: Function<(), ()>) -> Result<Self> {
+        let wake = wake.build_threadsafe_function::<()>().weak::<true>().build()?;
+        let outbox = Outbox::new(move || {
+            wake.call((), ThreadsafeFunctionCallMode::NonBlocking);
+        });
+        let engine = outbox.and_then(engine::Engine::start);
+        engine.map(Self).map_err(|error| Error::from_reason(format!("start the threads of unibus: {error}")))
+    }
+
+    /// Begins a call, or gives input to a running one.
+    #[napi(catch_unwind)]
+    pub fn submit(&self, id: i64, json: String, body: Option<&[u8]>) {
+        self.0.submit(id as u64, json.as_bytes(), Bytes::copy_from_slice(body.unwrap_or_default()));
+    }
+
+    /// Ends a call.
+    #[napi(catch_unwind)]
+    pub fn cancel(&self, id: i64) {
+        self.0.cancel(id as u64);
+    }
+
+    /// Returns all frames that wait.
+    #[napi(catch_unwind)]
+    pub fn poll(&self) -> Buffer {
+        let mut frames = Vec::new();
+        self.0.outbox().take(usize::MAX, Duration::ZERO, |frame| frames.extend_from_slice(frame));
+        frames.into()
+    }
+
+    /// Ends all calls and connections.
+    #[napi(catch_unwind)]
+    pub fn stop(&self) {
+        self.0.stop();
+    }
+}
