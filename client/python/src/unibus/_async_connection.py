@@ -1,0 +1,218 @@
+"""Runs an engine on an event loop, which learns of results from the engine's descriptor."""
+
+import asyncio
+import inspect
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from . import _requests, _tasks
+from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, Stream, fields_of
+from ._errors import Error, log
+from ._values import Ack
+
+
+class Connection:
+    """The calls of one bus."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.engine = Engine()
+        self._weight = 0
+        self._waiting: deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]] = deque()
+        self._descriptor = self.engine.descriptor()
+        # The loop refers to this object until it is closed, so the descriptor outlives its registration.
+        self.loop.add_reader(self._descriptor, self._read)
+        weakref.finalize(self, self.engine.stop).atexit = False
+
+    def _read(self) -> None:
+        self.engine.dispatch()
+        while self._waiting and self._weight < WINDOW:
+            self._admit()
+
+    def check_loop(self) -> None:
+        if asyncio.get_running_loop() is not self.loop:
+            remedy = "connect in the event loop that uses the bus, or use unibus.sync"
+            raise Error("INVALID", "the bus belongs to another event loop", remedy=remedy)
+
+    def check(self) -> None:
+        self.engine.check()
+        self.check_loop()
+
+    async def call(self, request: bytes, body: bytes = b"") -> Item:
+        """Makes a call that has one result."""
+        self.check()
+        return await self._call(request, body)
+
+    async def _call(self, request: bytes, body: bytes = b"") -> Item:
+        answer = Answer(self.loop)
+        call = self.engine.begin(answer, request, body)
+        try:
+            kind, text, body = await answer.future
+        finally:
+            self.engine.cancel(call)
+        return fields_of(kind, text), body
+
+    async def enqueue(self, request: bytes, body: bytes) -> asyncio.Future[Ack]:
+        """Begins a publish behind all earlier ones, as soon as the window has space."""
+        self.check()
+        if self._weight < WINDOW and not self._waiting:
+            return self._publish(request, body)
+        admitted: asyncio.Future[asyncio.Future[Ack]] = self.loop.create_future()
+        self._waiting.append((admitted, request, body))
+        return await admitted
+
+    def _admit(self) -> None:
+        admitted, request, body = self._waiting.popleft()
+        if not admitted.cancelled():
+            admitted.set_result(self._publish(request, body))
+
+    def _publish(self, request: bytes, body: bytes) -> asyncio.Future[Ack]:
+        publish = Publish(self, len(body) + MESSAGE_WEIGHT)
+        self.engine.begin(publish, request, body)
+        self._weight += publish.weight
+        return publish.future
+
+    def release(self, weight: int) -> None:
+        self._weight -= weight
+
+    async def close(self, timeout: float) -> None:
+        request = _requests.close(timeout)
+        if self.engine.is_closed or self.engine.is_inherited():
+            return
+        if self.loop.is_closed():
+            self.engine.warn_of_unanswered()
+            self.engine.stop()
+            return
+
+        self.check_loop()
+        self.engine.is_closed = True
+        try:
+            while self._waiting:
+                self._admit()
+            await self._call(request)
+        finally:
+            self.stop()
+
+    def stop(self) -> None:
+        """Ends all calls at once."""
+        self.loop.remove_reader(self._descriptor)
+        self.engine.stop()
+        self.engine.end_calls()
+
+
+class Answer:
+    """Receives the only result of a call."""
+
+    weight = 0
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.future: asyncio.Future[Frame] = loop.create_future()
+
+    def receive(self, kind: int, text: bytes, body: bytes) -> None:
+        if not self.future.cancelled():
+            self.future.set_result((kind, text, body))
+
+
+class Publish:
+    """Receives the answer to a publish, which holds its share of the window even if nobody waits for it."""
+
+    __slots__ = ("_connection", "future", "weight")
+
+    def __init__(self, connection: Connection, weight: int) -> None:
+        self._connection = connection
+        self.future: asyncio.Future[Ack] = asyncio.Future(loop=connection.loop)
+        self.weight = weight
+
+    def receive(self, kind: int, text: bytes, body: bytes) -> None:
+        self._connection.release(self.weight)
+        if self.future.cancelled():
+            return
+        try:
+            fields = fields_of(kind, text)
+        except Error as error:
+            self.future.set_exception(error.with_traceback(None))
+        else:
+            self.future.set_result(Ack(fields["sequence"], fields["duplicate"]))
+
+
+class Items:
+    """The items of a call. The call is cancelled when nothing refers to this object any more."""
+
+    def __init__(self, connection: Connection, request: bytes, has_credit: bool = False) -> None:
+        connection.check()
+        self._connection = connection
+        self._frames: asyncio.Queue[Frame] = asyncio.Queue()
+        self.stream = Stream(connection.engine, request, self._frames.put_nowait, has_credit)
+        weakref.finalize(self, self.stream.forget).atexit = False
+
+    async def next(self) -> Item | None:
+        """Returns the next item, or None at the end. Cancelling it loses no item."""
+        self._connection.engine.check_process()
+        if self._frames.empty():
+            self._connection.check_loop()
+        return self.stream.take(await self._frames.get())
+
+    def close(self) -> None:
+        self.stream.cancel()
+
+
+async def run_handlers(
+    connection: Connection,
+    request: bytes,
+    handler: Callable[[Any], object],
+    stop: asyncio.Event | None,
+    ready: asyncio.Event | None,
+    *,
+    is_worker: bool,
+) -> None:
+    """Runs a worker or a service, with an asyncio task for each of its jobs or requests."""
+    _tasks.check_handler(handler)
+    if not all(event is None or isinstance(event, asyncio.Event) for event in (stop, ready)):
+        raise TypeError("expected `stop` and `ready` to be of type asyncio.Event")
+    items = Items(connection, request)
+    running: dict[int, asyncio.Task[None]] = {}
+
+    async def handle(task: _tasks.Task) -> None:
+        try:
+            returned = handler(task.message)
+            task.finish(await returned if inspect.isawaitable(returned) else returned)
+        except asyncio.CancelledError as error:
+            # A cancellation that did not come from here has escaped from something that the handler awaited.
+            if task.id in running:
+                task.fail(error)
+            raise
+        except BaseException as error:
+            task.fail(error)
+            if not isinstance(error, Exception):
+                raise
+        finally:
+            running.pop(task.id, None)
+
+    async def drain(stop: asyncio.Event) -> None:
+        await stop.wait()
+        items.stream.drain()
+
+    draining = [] if stop is None else [asyncio.create_task(drain(stop))]
+    try:
+        while item := await items.next():
+            fields = item[0]
+            if "task" in fields:
+                task = _tasks.Task(items.stream, item, is_worker)
+                running[task.id] = asyncio.create_task(handle(task), name=repr(task.message))
+            elif late := running.pop(fields.get("abandoned", 0), None):
+                log.warning("the handler of %s has exceeded its timeout, and is cancelled", late.get_name())
+                late.cancel()
+            elif "warning" in fields:
+                _tasks.log_warning(fields["warning"])
+            elif "ready" in fields and ready is not None:
+                ready.set()
+    finally:
+        items.close()
+        left = [*running.values(), *draining]
+        running.clear()
+        for unfinished in left:
+            unfinished.cancel()
+        if left:
+            await asyncio.wait(left, timeout=CLEANUP_TIMEOUT)

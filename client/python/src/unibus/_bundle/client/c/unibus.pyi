@@ -1,0 +1,19 @@
+"""The types of client/c/unibus.py, which the build puts beside this file."""
+
+from collections.abc import Generator, Mapping
+from os import PathLike
+from typing import Any, TypeAlias
+
+_Path: TypeAlias = str | PathLike[str]
+
+class UnibusError(Exception):
+    code: str
+    def __init__(self, error: Mapping[str, str]) -> None: ...
+
+class Client:
+    def __init__(self, identity: _Path, ca: _Path, nodes: str, keys: _Path) -> None: ...
+    @classmethod
+    def from_env(cls) -> Client: ...
+    def publish(self, subject: str, body: bytes) -> int: ...
+    def subscribe(self, filter: str, start: str | int = ..., wait_ms: int = ...) -> Generator[dict[str, Any]]: ...
+    def close(self) -> None: ...

@@ -1,0 +1,75 @@
+"""The exceptions of the package, and its log."""
+
+import logging
+from typing import Literal
+
+log = logging.getLogger("unibus")
+
+
+class Error(Exception):
+    """An error of a node or of the client."""
+
+    code: str
+    """The kind of error, such as `ROOM_NOT_FOUND`. docs/reference/errors.md lists the codes."""
+    message: str
+    retry: Literal["never", "safe", "after_repair", "same_id"]
+    """The condition under which the call may be repeated."""
+    happened: Literal["none", "unknown"]
+    """`none` if the call had no effect, and `unknown` if it may have had one."""
+    remedy: str | None
+    """Advice for a person, unless the message has it."""
+    refusal: str | None
+    """The reason why a message cannot be decrypted, if the error is about one."""
+
+    def __init__(
+        self,
+        code: str,
+        message: str,
+        retry: Literal["never", "safe", "after_repair", "same_id"] = "never",
+        happened: Literal["none", "unknown"] = "none",
+        remedy: str | None = None,
+        refusal: str | None = None,
+    ) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message
+        self.retry = retry
+        self.happened = happened
+        self.remedy = remedy
+        self.refusal = refusal
+
+    def __str__(self) -> str:
+        text = f"{self.message} [{self.code}]"
+        return f"{text}; {self.remedy}" if self.remedy else text
+
+
+class Cut(Error):
+    """A restore of the cluster has lost messages that a subscription had delivered. The subscription can go on."""
+
+    sequence: int
+    """The sequence at which the room continues."""
+
+    def __init__(self, sequence: int, message: str) -> None:
+        remedy = "discard what you derived from the lost messages, and iterate over the same subscription again"
+        super().__init__("OUT_OF_RANGE", message, "after_repair", remedy=remedy)
+        # Unpickling passes these to the constructor.
+        self.args = (sequence, message)
+        self.sequence = sequence
+
+
+class DeadLetter(Exception):
+    """Raised by a worker's handler to give its job up. The nodes can read the reason, also in an encrypted room."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+
+
+def closed() -> Error:
+    """Returns the error of a call on a closed bus."""
+    return Error("INVALID", "the bus is closed", remedy="connect again")
+
+
+def unanswered() -> Error:
+    """Returns the error of a call that had no answer when its bus was closed."""
+    remedy = "check whether the call took effect before you repeat it; a publish with an id is safe to repeat"
+    return Error("OUTCOME_UNKNOWN", "the bus was closed before the answer came", "same_id", "unknown", remedy)

@@ -1,0 +1,298 @@
+"""The client of unibus for programs with threads. It has the API of `unibus`, with calls that block.
+
+    with unibus.sync.connect("dev") as bus:
+        bus.ensure_room("ops.jobs").publish(b"hello")
+
+All durations are in seconds. Messages, errors and other values are those of `unibus`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from typing import final
+
+from . import _files, _requests
+from ._engine import CLEANUP_TIMEOUT, Fields
+from ._errors import Error, log
+from ._files import PathOrFile
+from ._requests import BaseRoom, Body, Headers, Start, encode, to_bytes
+from ._sync_connection import Connection, Items, Pending, run_handlers
+from ._values import Ack, File, Job, Member, Message, Reply, Role, StoredFile, message_of
+
+__all__ = ["Bus", "Consumer", "Pending", "Room", "Subscription", "connect"]
+
+
+def connect(profile: str | None = None, *, timeout: float | None = None) -> Bus:
+    """Signs in with a profile, or else with the environment or the default profile.
+
+    `timeout` is the time for which this call and each later one is retried while the cluster is unavailable.
+    """
+    request = _requests.connect(profile, timeout)
+    connection = Connection()
+    try:
+        fields, _ = connection.call(request)
+    except BaseException:
+        connection.stop()
+        raise
+    return Bus(connection, fields["user"])
+
+
+@final
+class Bus:
+    """A connection to a cluster. Any thread of the process that made it may use it, and its rooms."""
+
+    def __init__(self, connection: Connection, user: str) -> None:
+        self._connection = connection
+        self.user = user
+        """The name of the user who is signed in."""
+
+    def room(self, subject: str) -> Room:
+        """Finds a room, and never creates one."""
+        fields, _ = self._connection.call(encode("room", room=subject))
+        return Room(self, fields)
+
+    def ensure_room(
+        self,
+        subject: str,
+        *,
+        encrypted: bool = True,
+        stored: bool = True,
+        signed: bool = False,
+        share_history: bool = False,
+    ) -> Room:
+        """Creates a room unless it exists. An existing room with another policy is refused."""
+        request = _requests.ensure_room(subject, encrypted, stored, signed, share_history)
+        fields, _ = self._connection.call(request)
+        return Room(self, fields)
+
+    def rooms(self, filter: str | None = None) -> list[Room]:
+        """Returns the rooms that the user may read, or those among them that match a filter such as `ops.>`."""
+        fields, _ = self._connection.call(encode("list_rooms", filter=filter))
+        return [Room(self, room) for room in fields["rooms"]]
+
+    def messages(self, filter: str, *, start: Start = "latest", until_end: bool = False) -> Subscription:
+        """Subscribes to all rooms that match a filter. With `until_end`, iteration ends after the stored messages."""
+        return Subscription(Items(self._connection, _requests.subscribe(filter, start, until_end), has_credit=True))
+
+    def consumer(
+        self,
+        filter: str,
+        name: str,
+        *,
+        start: Start = "earliest",
+        key: str | None = None,
+        ack_wait: float | None = None,
+        retry: float | None = None,
+        deliveries_max: int | None = None,
+    ) -> Consumer:
+        """Describes a work queue over all rooms that match a filter. `run` creates it at `start` unless it exists.
+
+        An existing consumer keeps its position, and the settings that are not given here.
+        """
+        return Consumer(self._connection, _requests.consumer(filter, name, start, key, ack_wait, retry, deliveries_max))
+
+    def close(self, timeout: float = 10) -> None:
+        """Waits for the publishes in flight, and ends all other calls. Closing again does nothing.
+
+        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`. The bus is closed in any case.
+        """
+        self._connection.close(timeout)
+
+    def __enter__(self) -> Bus:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        if kind is None:
+            self.close()
+            return
+        # An error of closing must neither hide the exception nor delay Ctrl-C for long.
+        try:
+            self.close(CLEANUP_TIMEOUT)
+        except Error as error:
+            log.warning("%s", error)
+
+
+class Room(BaseRoom):
+    """A room that `Bus.room`, `ensure_room` or `rooms` has found."""
+
+    def __init__(self, bus: Bus, fields: Fields) -> None:
+        super().__init__(fields)
+        self._bus = bus
+        self._connection = bus._connection
+
+    def publish(
+        self,
+        body: Body,
+        *,
+        id: str | None = None,
+        headers: Headers | None = None,
+        ttl: float | None = None,
+        reply_to: Message | None = None,
+    ) -> Ack:
+        """Publishes a message, and returns once a majority of the nodes has stored it.
+
+        An interrupted publish may still be stored. The room stores each `id` once, which makes repeating safe.
+        `reply_to` makes the message an answer to another one of this room, in that message's thread.
+        """
+        return self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body)).result()
+
+    def enqueue(
+        self,
+        body: Body,
+        *,
+        id: str | None = None,
+        headers: Headers | None = None,
+        ttl: float | None = None,
+        reply_to: Message | None = None,
+    ) -> Pending:
+        """Begins a `publish`, and returns its pending answer. It waits only while too many are in flight.
+
+        Messages with the same `ttl` are stored in the order of the calls.
+        """
+        return self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body))
+
+    def messages(self, *, start: Start = "latest", until_end: bool = False) -> Subscription:
+        """Subscribes to the room. With `until_end`, iteration ends after the stored messages."""
+        return self._bus.messages(self.subject, start=start, until_end=until_end)
+
+    def consumer(
+        self,
+        name: str,
+        *,
+        start: Start = "earliest",
+        key: str | None = None,
+        ack_wait: float | None = None,
+        retry: float | None = None,
+        deliveries_max: int | None = None,
+    ) -> Consumer:
+        """Describes a work queue of the room, as `Bus.consumer` does."""
+        return self._bus.consumer(
+            self.subject, name, start=start, key=key, ack_wait=ack_wait, retry=retry, deliveries_max=deliveries_max
+        )
+
+    def request(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
+        """Sends a request to one of the room's services, and returns its reply. Check `Reply.failed`."""
+        fields, answer = self._connection.call(self._request(headers, timeout), to_bytes(body))
+        return Reply(fields["message"], answer, fields["failed"])
+
+    def serve(
+        self,
+        handler: Callable[[Message], Body | None],
+        *,
+        parallel: int = 1,
+        timeout: float = 60,
+        stop: threading.Event | None = None,
+        ready: threading.Event | None = None,
+    ) -> None:
+        """Answers requests with the results of `handler`, and sets `ready` once requests can arrive.
+
+        If the handler raises, the requester learns only the exception's type. After `timeout` the request fails, but
+        the handler's thread runs on. After `stop` is set, the running handlers finish and the call returns.
+        """
+        run_handlers(self._connection, self._serve(parallel, timeout), handler, stop, ready, is_worker=False)
+
+    def put_file(self, source: PathOrFile, *, name: str | None = None) -> StoredFile:
+        """Stores the content of a path or of an open binary file. `name` defaults to the last part of the path."""
+        with (
+            _files.reading(source, name) as (file, stored_name),
+            closing(Items(self._connection, encode("put_file", to=self._to, name=stored_name))) as upload,
+        ):
+            while upload.next():
+                upload.stream.write(to_bytes(file.read(_files.PIECE_BYTES)))
+            return StoredFile(**upload.stream.result)
+
+    def get_file(self, sequence: int, target: PathOrFile) -> File:
+        """Fetches the file of a message. A path is created or replaced only once the content is verified.
+
+        An open binary file gets the content as it arrives, so discard it if the call raises.
+        """
+        request = encode("get_file", room=self.subject, sequence=sequence)
+        with (
+            closing(_files.Download(target)) as download,
+            closing(Items(self._connection, request, has_credit=True)) as pieces,
+        ):
+            while piece := pieces.next():
+                download.file.write(piece[1])
+            download.keep()
+            return File(**pieces.stream.result)
+
+    def members(self) -> list[Member]:
+        """Returns the members of the room."""
+        fields, _ = self._connection.call(encode("members", room=self.subject))
+        return [Member(**member) for member in fields["members"]]
+
+    def add_member(self, user: str, role: Role = "member") -> None:
+        """Adds a user, who also gets the room's history if the room shares it."""
+        self._connection.call(encode("add_member", room=self.subject, user=user, role=role))
+
+    def remove_member(self, user: str) -> None:
+        """Removes a user, who cannot read later messages."""
+        self._connection.call(encode("remove_member", room=self.subject, user=user))
+
+    def remove(self) -> None:
+        """Removes the room with all its messages."""
+        self._connection.call(encode("remove_room", room=self.subject))
+
+
+@final
+class Subscription:
+    """The messages of a room or filter. `with` waits until the subscription stands, and closes it afterwards.
+
+    Iteration raises `Cut` after a restore of the cluster, and can then go on.
+    """
+
+    def __init__(self, items: Items) -> None:
+        self._items = items
+        self._is_ready = False
+
+    def __iter__(self) -> Subscription:
+        return self
+
+    def __next__(self) -> Message:
+        while item := self._items.next():
+            self._is_ready = True
+            if (message := message_of(item)) is not None:
+                return message
+        raise StopIteration
+
+    def close(self) -> None:
+        """Ends the subscription and its iteration, also from another thread."""
+        self._items.close()
+
+    def __enter__(self) -> Subscription:
+        if not self._is_ready:
+            self._items.next()
+            self._is_ready = True
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self.close()
+
+
+class Consumer:
+    """A work queue, which gives each message to one worker at a time until a worker acknowledges it."""
+
+    def __init__(self, connection: Connection, fields: Fields) -> None:
+        self._connection = connection
+        self._fields = fields
+
+    def run(
+        self,
+        handler: Callable[[Job], object],
+        *,
+        parallel: int = 1,
+        timeout: float = 3600,
+        until_empty: bool = False,
+        stop: threading.Event | None = None,
+        ready: threading.Event | None = None,
+    ) -> None:
+        """Calls `handler` for each job, and sets `ready` once the consumer exists.
+
+        A handler that returns acknowledges its job. If it raises or exceeds `timeout`, the job is retried, and
+        `DeadLetter` gives the job up. After `stop` is set, the running handlers finish and the call returns.
+        Handlers run in threads, which nothing can interrupt, so one that exceeds `timeout` runs on beside its retry.
+        """
+        request = _requests.work(self._fields, parallel, timeout, until_empty)
+        run_handlers(self._connection, request, handler, stop, ready, is_worker=True)

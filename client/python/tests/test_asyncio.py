@@ -1,0 +1,244 @@
+"""The API for asyncio. The conformance suite adds faults of the cluster."""
+
+import asyncio
+import gc
+import io
+import os
+import pickle
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from support import bodies, ctl, in_loop, raises
+
+import unibus
+
+
+@in_loop
+async def test_a_message_is_read_as_it_was_published_and_stored_once_per_id(room):
+    async with unibus.connect("dev") as bus:
+        found = await bus.room(room.subject)
+        first = await found.publish("grüße", id="a", headers={"unibus-thread": "t"})
+        again = await found.publish("grüße", id="a", headers={"unibus-thread": "t"})
+        [message] = [message async for message in found.messages(start="earliest", until_end=True)]
+        await found.publish(bytearray(b"answer"), reply_to=message)
+        [answer] = [message async for message in found.messages(start=first.sequence + 1, until_end=True)]
+
+    assert (first.duplicate, again) == (False, unibus.Ack(first.sequence, True))
+    assert (message.subject, message.user, message.body.decode()) == (room.subject, "admin", "grüße")
+    assert abs(datetime.now(timezone.utc) - message.time) < timedelta(minutes=5)
+    assert answer.headers == {"unibus-thread": "t", "unibus-reply-to": str(first.sequence)}
+    assert "grüße" not in repr(message)
+
+
+@in_loop
+async def test_rooms_are_found_listed_and_removed_and_keep_their_policy(cluster):
+    async with unibus.connect() as bus:
+        with raises("ROOM_NOT_FOUND") as raised:
+            await bus.room("life.a")
+        assert (raised.value.retry, raised.value.happened) == ("never", "none")
+
+        room = await bus.ensure_room("life.a")
+        with pytest.raises(unibus.Error, match="different policy"):
+            await bus.ensure_room("life.a", encrypted=False)
+        assert [(found.subject, found.encrypted) for found in await bus.rooms("life.>")] == [("life.a", True)]
+
+        await room.add_member("bob", "reader")
+        assert unibus.Member("bob", "reader") in await room.members()
+        await room.remove_member("bob")
+        assert await room.members() == [unibus.Member("admin", "admin")]
+        await room.remove()
+        assert await bus.rooms("life.>") == []
+
+
+@in_loop
+async def test_a_subscription_stands_after_entering_and_survives_a_cancelled_read(room):
+    async with unibus.connect() as bus:
+        async with bus.messages(room.subject) as messages:
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(anext(messages), 0.05)
+            room.publish(b"after")
+            assert (await anext(messages)).body == b"after"
+        assert [message async for message in messages] == []
+
+
+@in_loop
+async def test_more_publishes_than_the_window_holds_keep_their_order_and_close_waits_for_all(plain):
+    sent = [b"%d" % number for number in range(5000)]
+    async with unibus.connect() as bus:
+        room = await bus.room(plain.subject)
+        acks = asyncio.gather(*map(room.publish, sent))
+        await asyncio.sleep(0)
+        await bus.close(60)
+
+    assert len(await acks) == len(sent)
+    assert bodies(plain) == sent
+
+
+@in_loop
+async def test_enqueue_waits_while_the_window_is_full_and_sends_nothing_if_cancelled_there(cluster, plain):
+    async with unibus.connect() as bus:
+        room = await bus.room(plain.subject)
+        await room.publish(b"x")
+        with cluster.stopped():
+            pending = [await room.enqueue(b"x") for _ in range(4096)]
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(room.enqueue(b"cancelled"), 0.1)
+            pending.pop().cancel()
+        await asyncio.gather(*pending)
+        await room.publish(b"last")
+
+    assert bodies(plain) == [b"x"] * 4097 + [b"last"]
+
+
+@in_loop
+async def test_closing_ends_running_calls_and_refuses_later_ones(cluster, room):
+    bus = await unibus.connect()
+    found = await bus.room(room.subject)
+    reading = asyncio.ensure_future(anext(found.messages()))
+    with cluster.stopped():
+        pending = await found.enqueue(b"lost?")
+        with raises("OUTCOME_UNKNOWN"):
+            await bus.close(0.1)
+
+    with raises("OUTCOME_UNKNOWN") as raised:
+        await pending
+    assert raised.value.happened == "unknown"
+    for call in (reading, found.publish(b""), bus.rooms()):
+        with raises("INVALID", "connect again"):
+            await call
+    await bus.close()
+
+
+@in_loop
+async def test_a_job_is_retried_unless_its_handler_returns_and_only_the_type_of_an_error_is_reported(room, caplog):
+    delivered = []
+    cancelled = []
+
+    async def handle(job):
+        delivered.append((job.body, job.deliveries))
+        if job.body == b"raise":
+            raise KeyError("the secret")
+        if job.body == b"dead":
+            raise unibus.DeadLetter("not for us")
+        if job.body == b"cancel":
+            raise asyncio.CancelledError
+        if job.body == b"hang":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.append(job.deliveries)
+
+    for body in (b"good", b"raise", b"dead", b"cancel", b"hang"):
+        room.publish(body)
+    async with unibus.connect() as bus:
+        consumer = bus.consumer(room.subject, "w", retry=0.05, deliveries_max=2)
+        stop = asyncio.Event()
+        running = asyncio.create_task(consumer.run(handle, parallel=4, timeout=0.5, stop=stop))
+        while len(delivered) < 8:
+            await asyncio.sleep(0.05)
+        stop.set()
+        await running
+
+    twice = [(body, deliveries) for body in (b"raise", b"cancel", b"hang") for deliveries in (1, 2)]
+    assert sorted(delivered) == sorted([(b"good", 1), (b"dead", 1), *twice])
+    assert cancelled == [1, 2]
+    dead = ctl("consumer", "dead", "list", room.subject, "w")
+    assert all(reason in dead for reason in ("KeyError", "not for us", "CancelledError"))
+    assert "the secret" not in dead
+    assert "the secret" in caplog.text
+
+
+@pytest.mark.parametrize("is_graceful", [True, False])
+@in_loop
+async def test_stopping_lets_a_handler_finish_and_cancelling_acknowledges_nothing(room, is_graceful):
+    began = asyncio.Event()
+    stop = asyncio.Event()
+    again = asyncio.Queue()
+
+    async def handle(job):
+        began.set()
+        await stop.wait()
+        await asyncio.sleep(0.2)
+
+    room.publish(b"job")
+    async with unibus.connect() as bus:
+        consumer = bus.consumer(room.subject, "w", ack_wait=2)
+        running = asyncio.create_task(consumer.run(handle, stop=stop))
+        await began.wait()
+        if is_graceful:
+            stop.set()
+            await running
+            assert "done" in ctl("explain", room.subject, "1", "--consumer", "w")
+        else:
+            running.cancel()
+            await asyncio.wait([running])
+            running = asyncio.create_task(consumer.run(again.put, stop=stop))
+            assert (await again.get()).body == b"job"
+            stop.set()
+            await running
+
+
+@in_loop
+async def test_a_service_answers_and_tells_the_requester_only_the_type_of_an_error(cluster):
+    async def handle(request):
+        return {b"text": "TEXT", b"none": None, b"number": 7}[request.body]
+
+    stop = asyncio.Event()
+    ready = asyncio.Event()
+    async with unibus.connect() as bus:
+        room = await bus.ensure_room("rpc.async", stored=False)
+        serving = asyncio.create_task(room.serve(handle, parallel=4, stop=stop, ready=ready))
+        await ready.wait()
+        replies = [await room.request(body, timeout=60) for body in (b"text", b"none", b"number", b"secret")]
+        stop.set()
+        await serving
+
+    expected = [(False, b"TEXT"), (False, b""), (True, b"TypeError"), (True, b"KeyError")]
+    assert [(reply.failed, reply.body) for reply in replies] == expected
+
+
+@in_loop
+async def test_a_file_arrives_whole_or_leaves_the_target_as_it_was(room, tmp_path):
+    content = os.urandom(2_500_000)
+    target = tmp_path / "copy"
+    target.write_bytes(b"old")
+    async with unibus.connect() as bus:
+        found = await bus.room(room.subject)
+        stored = await found.put_file(io.BytesIO(content), name="a.bin")
+        no_file = await found.publish(b"text")
+
+        with pytest.raises(unibus.Error):
+            await found.get_file(no_file.sequence, target)
+        fetching = asyncio.create_task(found.get_file(stored.sequence, target))
+        while not any(file.stat().st_size for file in tmp_path.glob(".*")):
+            await asyncio.sleep(0)
+        fetching.cancel()
+        await asyncio.wait([fetching])
+        assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"old"]
+
+        file = await found.get_file(stored.sequence, target)
+        message = await anext(found.messages(start="earliest"))
+
+    assert file == message.file == unibus.File("a.bin", len(content))
+    assert [file.read_bytes() for file in tmp_path.iterdir()] == [content]
+
+
+def test_a_bus_refuses_another_event_loop_and_stops_once_it_is_unreachable(cluster):
+    async def connect():
+        return await unibus.connect()
+
+    gc.collect()
+    before = set(unibus._engine._running)
+    bus = asyncio.run(connect())
+    with raises("INVALID", "another event loop"):
+        asyncio.run(bus.rooms())
+
+    del bus
+    gc.collect()
+    assert unibus._engine._running == before
+
+
+def test_errors_can_be_passed_between_processes():
+    for error in (unibus.Error("INVALID", "no", "safe", remedy="wait"), unibus.Cut(7, "restored")):
+        copy = pickle.loads(pickle.dumps(error))
+        assert (type(copy), vars(copy), str(copy)) == (type(error), vars(error), str(error))

@@ -1,0 +1,224 @@
+"""Imports, libraries, forks, signals and exits, each in a program of its own."""
+
+import http.client
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import PACKAGE, TIMEOUT, bodies, ctl, output_of, program
+
+CONNECT = """
+    try:
+        unibus.sync.connect(*sys.argv[1:])
+    except unibus.Error as error:
+        print(error, threading.active_count())
+"""
+
+
+def test_importing_starts_no_thread_and_loads_no_library():
+    source = 'print(len(os.listdir("/proc/self/task")), "libunibus" in open("/proc/self/maps").read())'
+    assert output_of(source) == "1 False\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("unsigned unibus_abi_version(void) { return 99; }", "found ABI version 99, expected ABI version 1"),
+        ("void unibus_open(void) {}", "found an older library"),
+        (None, "No such file"),
+    ],
+)
+def test_a_library_of_another_version_is_refused(tmp_path, source, expected):
+    library = tmp_path / "libunibus.so"
+    if source:
+        subprocess.run(["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=source, text=True, check=True)
+
+    output = output_of(CONNECT, UNIBUS_LIBRARY=str(library))
+
+    assert expected in output
+    assert "unset UNIBUS_LIBRARY" in output
+
+
+@pytest.mark.parametrize("profile", [[], ["missing"]])
+def test_a_missing_profile_is_an_error_with_advice_and_leaves_no_thread(cluster, tmp_path, profile):
+    output = output_of(CONNECT, *profile, HOME=str(tmp_path))
+    assert "unibusctl profile" in output
+    assert output.endswith("[INVALID] 1\n")
+
+
+def test_a_service_needs_only_its_bundle(room, tmp_path):
+    bundle = ctl("service", "new", "billing", "--room", room.subject, "--out", "-").strip()
+    source = "bus = unibus.sync.connect(); bus.room(sys.argv[1]).publish(bus.user)"
+    output_of(source, room.subject, HOME=str(tmp_path), UNIBUS_CREDENTIALS=bundle)
+    assert bodies(room) == [b"billing"]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_client_of_the_single_file_binding_is_part_of_the_package(room):
+    source = """
+        from unibus import Client, UnibusError, c, library, opened, pointer, taken, text
+        client = Client.from_env()
+        print(client.publish(sys.argv[1], b"old"), next(client.subscribe(sys.argv[1], "earliest"))["body"])
+        try:
+            client.publish("no.such.room", b"")
+        except UnibusError as error:
+            print(error.code)
+        client.close()
+    """
+    assert output_of(source, room.subject) == "1 b'old'\nROOM_NOT_FOUND\n"
+
+
+def test_a_forked_child_cannot_use_or_harm_what_it_inherits_and_can_connect(room):
+    source = """
+        bus = unibus.sync.connect()
+        room = bus.room(sys.argv[1])
+        messages = room.messages(start="earliest")
+        room.publish(b"before")
+        if os.fork() == 0:
+            for call in (bus.rooms, lambda: room.publish(b"inherited"), lambda: next(messages)):
+                try:
+                    call()
+                except unibus.Error as error:
+                    print(error.remedy)
+            with unibus.sync.connect() as fresh:
+                messages.close()
+                bus.close()
+                del bus, room, messages
+                fresh.room(sys.argv[1]).publish(b"child")
+            sys.exit()
+        assert os.wait()[1] == 0
+        room.publish(b"after")
+        print(*(next(messages).body.decode() for _ in range(3)))
+    """
+    assert output_of(source, room.subject) == "connect again after the fork\n" * 3 + "before child after\n"
+
+
+def test_children_that_are_forked_during_publishes_can_connect(room):
+    source = """
+        import multiprocessing
+
+        async def publish():
+            async with unibus.connect() as bus:
+                await (await bus.room(sys.argv[1])).publish(b"child")
+
+        async def main():
+            async with unibus.connect() as bus:
+                room = await bus.room(sys.argv[1])
+                children = []
+                for _ in range(4):
+                    pending = [await room.enqueue(b"parent") for _ in range(10)]
+                    await pending[0]
+                    children.append(multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(publish())))
+                    children[-1].start()
+                    await asyncio.gather(*pending)
+                for child in children:
+                    child.join()
+                    assert child.exitcode == 0
+
+        asyncio.run(main())
+    """
+    output_of(source, room.subject)
+    assert sorted(bodies(room)) == [b"child"] * 4 + [b"parent"] * 40
+
+
+def test_gunicorn_forks_workers_from_a_master_that_is_connected(bus, tmp_path):
+    (tmp_path / "preloaded.py").write_text(
+        "import unibus\n"
+        "from web import application\n"
+        "bus = unibus.sync.connect()\n"
+        "bus.ensure_room('web.visits').publish('master')\n"
+    )
+    paths = [f"/{number}" for number in range(12)]
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        def get(path):
+            connection = http.client.HTTPConnection(*listener.getsockname(), timeout=TIMEOUT)
+            connection.request("GET", path)
+            status = connection.getresponse().status
+            connection.close()
+            return status
+
+        command = [sys.executable, "-m", "gunicorn", "--preload", "--workers=2", "--threads=2", "--max-requests=4"]
+        command += [f"--bind=fd://{listener.fileno()}", f"--pythonpath={PACKAGE}/examples", "preloaded:application"]
+        with subprocess.Popen(command, cwd=tmp_path, pass_fds=[listener.fileno()]) as server:
+            try:
+                with ThreadPoolExecutor(3) as pool:
+                    assert set(pool.map(get, paths)) == {200}
+            finally:
+                server.terminate()
+
+    assert server.returncode == 0
+    assert sorted(bodies(bus.room("web.visits"))) == sorted(text.encode() for text in ["master", *paths])
+
+
+BLOCKED = {
+    "sync read": """
+        with unibus.sync.connect() as bus, bus.messages(sys.argv[1]) as messages:
+            print("blocked")
+            next(messages)
+    """,
+    "sync handler": """
+        def hang(job):
+            print("blocked")
+            time.sleep(999)
+        with unibus.sync.connect() as bus:
+            bus.consumer(sys.argv[1], "w").run(hang)
+    """,
+    "async handler": """
+        async def hang(job):
+            print("blocked")
+            await asyncio.sleep(999)
+        async def main():
+            async with unibus.connect() as bus:
+                await bus.consumer(sys.argv[1], "w").run(hang)
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.parametrize("name", BLOCKED)
+def test_ctrl_c_ends_a_blocked_program_and_acknowledges_nothing(room, name):
+    room.publish(b"job")
+    with program(BLOCKED[name], room.subject) as ran:
+        assert ran.stdout.readline() == "blocked\n"
+        ran.send_signal(signal.SIGINT)
+        _, errors = ran.communicate(timeout=TIMEOUT)
+
+    assert ran.returncode == -signal.SIGINT
+    assert errors.endswith("KeyboardInterrupt\n")
+    if "handler" in name:
+        assert not ctl("explain", room.subject, "1", "--consumer", "w").startswith("done")
+
+
+LEAVING = {
+    "sync": """
+        room = unibus.sync.connect().room(sys.argv[1])
+        threading.Thread(target=list, args=[room.messages()], daemon=True).start()
+        input("connected\\n")
+        for _ in range(3):
+            room.enqueue(b"")
+    """,
+    "async": """
+        async def main():
+            room = await (await unibus.connect()).room(sys.argv[1])
+            reading = asyncio.ensure_future(anext(room.messages()))
+            input("connected\\n")
+            for _ in range(3):
+                await room.enqueue(b"")
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.parametrize("name", LEAVING)
+def test_an_exit_with_messages_in_flight_warns_and_does_not_wait(cluster, room, name):
+    with program(LEAVING[name], room.subject) as ran:
+        assert ran.stdout.readline() == "connected\n"
+        with cluster.stopped():
+            _, errors = ran.communicate("\n", timeout=TIMEOUT)
+
+    assert ran.returncode == 0
+    assert errors == "unanswered messages: 3. They may or may not be stored; close the bus to wait for them\n"

@@ -1,0 +1,230 @@
+"""The API for threads, and the checks of arguments that both APIs share."""
+
+import inspect
+import io
+import math
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from support import TIMEOUT, bodies, ctl, raises, wait_until
+
+import unibus
+
+
+@pytest.mark.parametrize("name", ["Bus", "Room", "Consumer", "Subscription"])
+def test_both_apis_have_the_same_methods_and_defaults(name):
+    def describe(module):
+        methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
+        public = {method: inspect.signature(function) for method, function in methods if method[0] != "_"}
+        return {
+            method: [(p.name, p.kind, p.default) for p in found.parameters.values()] for method, found in public.items()
+        }
+
+    assert describe(unibus.sync) == describe(unibus) != {}
+
+
+def test_threads_share_a_room_and_each_keeps_its_order(plain):
+    def publish(thread):
+        pending = [plain.enqueue(b"%d %d" % (thread, number)) for number in range(700)]
+        return [answer.result(TIMEOUT).sequence for answer in pending]
+
+    with ThreadPoolExecutor(8) as pool:
+        sequences = list(pool.map(publish, range(8)))
+
+    stored = {message.sequence: message.body for message in plain.messages(start="earliest", until_end=True)}
+    assert len(stored) == 8 * 700
+    for thread, own in enumerate(sequences):
+        assert own == sorted(own)
+        assert [stored[sequence] for sequence in own] == [b"%d %d" % (thread, number) for number in range(700)]
+
+
+def test_a_full_window_blocks_a_thread_until_answers_come(cluster, plain):
+    plain.publish(b"x")
+    with ThreadPoolExecutor(1) as pool:
+        with cluster.stopped():
+            pending = [plain.enqueue(b"x") for _ in range(4096)]
+            blocked = pool.submit(plain.enqueue, b"last")
+            with pytest.raises(TimeoutError, match="may still be stored"):
+                pending[0].result(0.2)
+            assert not blocked.done()
+            assert not pending[0].done()
+        blocked.result(TIMEOUT).result(TIMEOUT)
+
+    assert bodies(plain) == [b"x"] * 4097 + [b"last"]
+
+
+def test_a_slow_reader_holds_about_one_mebibyte_and_gets_everything(plain):
+    sent = [bytes([number]) * (1 << 20) for number in range(6)]
+    for body in sent:
+        plain.publish(body)
+
+    with plain.messages(start="earliest", until_end=True) as messages:
+        wait_until(messages._items._frames.qsize)
+        time.sleep(0.5)
+        assert messages._items._frames.qsize() == 1
+        assert [message.body for message in messages] == sent
+
+
+def test_a_subscription_ends_when_it_is_dropped_or_closed_by_another_thread(bus, room):
+    calls = bus._connection.engine._calls
+    room.publish(b"a")
+    for _ in room.messages(start="earliest"):
+        assert len(calls) == 1
+        break
+    assert not calls
+
+    with room.messages() as messages:
+        threading.Timer(0.1, messages.close).start()
+        assert list(messages) == []
+
+
+def test_a_subscription_can_start_at_a_time(room):
+    room.publish(b"old")
+    time.sleep(0.05)
+    room.publish(b"new")
+    _, new = room.messages(start=datetime.now(timezone.utc) - timedelta(hours=1), until_end=True)
+    assert [message.body for message in room.messages(start=new.time, until_end=True)] == [b"new"]
+
+
+def test_an_unreadable_message_raises_from_its_body_and_iteration_continues(room):
+    room.publish(b"before bob")
+    room.add_member("bob")
+    room.publish(b"with bob")
+
+    with unibus.sync.connect("bob") as bob:
+        unreadable, readable = bob.messages(room.subject, start=1, until_end=True)
+
+    with raises("FORBIDDEN") as raised:
+        _ = unreadable.body
+    assert raised.value is unreadable.error
+    assert raised.value.refusal
+    assert raised.value.remedy
+    assert (readable.error, readable.body) == (None, b"with bob")
+
+
+def test_an_encrypted_room_sends_nothing_into_a_plaintext_room_that_replaced_it(bus, room):
+    room.publish(b"secret")
+    question = next(room.messages(start="earliest"))
+    room.remove()
+    replacement = bus.ensure_room(room.subject, encrypted=False)
+
+    for _ in range(3):
+        with pytest.raises(unibus.Error):
+            room.publish(b"secret")
+    with raises("ROOM_CLOSED"):
+        room.request(b"secret")
+    with raises("ROOM_CLOSED"):
+        room.put_file(io.BytesIO(b"secret"), name="secret")
+    with raises("ROOM_CLOSED"):
+        replacement.publish(b"secret", reply_to=question)
+    assert bodies(replacement) == []
+
+
+def test_handlers_run_in_parallel_and_their_threads_are_reused(room):
+    together = threading.Barrier(3, timeout=TIMEOUT)
+    threads = []
+
+    def handle(job):
+        threads.append(threading.current_thread())
+        together.wait()
+
+    for _ in range(9):
+        room.publish(b"job")
+    room.consumer("w").run(handle, parallel=3, until_empty=True)
+
+    assert (len(threads), len(set(threads))) == (9, 3)
+
+
+def test_a_handler_that_hangs_exits_or_does_not_run_acknowledges_nothing(room):
+    release = threading.Event()
+    stop = threading.Event()
+
+    def handle(job):
+        if job.body == b"hang":
+            release.wait()
+        elif job.body == b"exit":
+            raise SystemExit
+        elif job.body == b"lazy":
+            return (step for step in "never")
+        else:
+            stop.set()
+
+    for body in (b"hang", b"exit", b"lazy", b"last"):
+        room.publish(body)
+    room.consumer("w", deliveries_max=1).run(handle, timeout=1, stop=stop)
+    release.set()
+
+    dead = ctl("consumer", "dead", "list", room.subject, "w", "--json")
+    assert dead.count('"sequence"') == 3
+    assert "SystemExit" in dead
+    assert "TypeError" in dead
+
+
+def test_a_service_may_use_the_bus_and_ends_with_it(room):
+    ready = threading.Event()
+    with ThreadPoolExecutor(1) as pool, unibus.sync.connect() as bus:
+        service = bus.ensure_room("rpc.sync", stored=False)
+        log = bus.room(room.subject)
+        serving = pool.submit(service.serve, lambda request: str(log.publish(request.body).sequence), ready=ready)
+        assert ready.wait(TIMEOUT)
+        assert service.request(b"note", timeout=60).body == b"1"
+
+    with raises("INVALID", "connect again"):
+        serving.result()
+    with raises("INVALID", "connect again"):
+        log.publish(b"")
+
+
+def test_files_go_from_paths_to_open_files(room, tmp_path):
+    for content in (b"", b"content"):
+        (tmp_path / "a.txt").write_bytes(content)
+        copy = io.BytesIO()
+        stored = room.put_file(tmp_path / "a.txt")
+        assert room.get_file(stored.sequence, copy) == unibus.File("a.txt", len(content))
+        assert copy.getvalue() == content
+
+
+def test_a_failed_publish_that_nobody_asks_for_is_logged(room, caplog):
+    room.enqueue(bytes(2 << 20))
+    wait_until(lambda: "never retrieved" in caplog.text)
+
+
+def test_bad_arguments_are_refused_and_change_nothing(bus, room, plain, tmp_path):
+    async def handle(job):
+        raise AssertionError
+
+    plain.publish(b"elsewhere")
+    elsewhere = next(plain.messages(start="earliest"))
+    for call in (
+        lambda: room.publish(7),
+        lambda: room.publish(b"", headers={"a": 1}),
+        lambda: room.publish(b"", ttl="1s"),
+        lambda: room.put_file(b"content"),
+        lambda: room.consumer("w").run(handle),
+        lambda: room.consumer("w").run(None),
+    ):
+        with pytest.raises(TypeError, match="expected|pass a"):
+            call()
+    for call in (
+        lambda: room.publish(bytes((1 << 20) + 1)),
+        lambda: room.publish(b"", ttl=math.nan),
+        lambda: room.publish(b"", id=7),
+        lambda: room.publish(b"", reply_to=elsewhere),
+        lambda: room.messages(start="first"),
+        lambda: next(bus.messages("a..b")),
+        lambda: room.consumer("w").run(print, parallel=0),
+        lambda: room.add_member("bob", "boss"),
+        lambda: room.put_file(io.BytesIO()),
+        lambda: room.get_file(1, tmp_path),
+        lambda: bus.close(-1),
+    ):
+        with raises("INVALID"):
+            call()
+    with pytest.raises(FileNotFoundError):
+        room.put_file(tmp_path / "missing")
+
+    assert bodies(room) == []
+    assert '"w"' not in ctl("consumer", "list", room.subject, "--json")
