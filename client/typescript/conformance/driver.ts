@@ -1,0 +1,230 @@
+// The driver of the conformance suite. docs/internals/conformance.md specifies its protocol.
+
+import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
+
+import { type Bus, connect, DeadLetter, type Job, type Message, type Pending, type Role, type Room } from "unibus";
+import { type Start, UnibusError } from "unibus";
+
+/** The fields of all requests. Each operation reads only its own. */
+interface Request {
+  id: number;
+  op: string;
+  ack_wait_ms: number;
+  body: string;
+  consumer: string;
+  count: number;
+  delay_ms?: number;
+  deliveries_max: number;
+  encrypted: boolean;
+  filter: string;
+  headers?: Record<string, string>;
+  in_flight: number;
+  message_id?: string;
+  name: string;
+  parallel: number;
+  path: string;
+  prefix: string;
+  profile?: string;
+  quiet?: boolean;
+  retry_ms: number;
+  role: Role;
+  room: string;
+  sequence: number;
+  share_history: boolean;
+  signed: boolean;
+  size: number;
+  start: Start;
+  stored: boolean;
+  target: number;
+  timeout_ms?: number;
+  until_end: boolean;
+  user: string;
+}
+
+type Emit = (item: object) => void;
+
+const running = new Map<number, AbortController>();
+const rooms = new Map<string, Room>();
+let connected: Bus | undefined;
+
+function bus(): Bus {
+  if (connected === undefined) {
+    throw new Error("the first request must be `connect`");
+  }
+  return connected;
+}
+
+function keep(room: Room): Room {
+  rooms.set(room.subject, room);
+  return room;
+}
+
+function describeRoom({ subject, encrypted }: Room): object {
+  return { subject, encrypted };
+}
+
+function describeMessage(message: Message): object {
+  const { subject, sequence, user, headers, error } = message;
+  const content = error ? { unreadable: error.code } : { body: message.body.toString("base64") };
+  return { subject, sequence, user, headers, ...content };
+}
+
+function describeError(error: unknown): object {
+  if (!(error instanceof UnibusError)) {
+    // The package passes on Node's own errors of local files.
+    const code = error instanceof Error && "syscall" in error ? "INVALID" : "INTERNAL";
+    return { code, message: String(error), retry: "never", happened: "none", remedy: null };
+  }
+  const { code, message, retry, happened, remedy = null } = error;
+  return { code, message, retry, happened, remedy };
+}
+
+async function publishMany(room: Room, request: Request, signal: AbortSignal): Promise<object> {
+  const { prefix, count, size, in_flight } = request;
+  const began = performance.now();
+  const window: Pending[] = [];
+  for (let number = 0; number < count + in_flight; number++) {
+    if (number >= in_flight) {
+      await window[number % in_flight]?.ack({ signal });
+    }
+    if (number < count) {
+      window[number % in_flight] = await room.enqueue(`${prefix}-${number}`.padEnd(size, "."), { signal });
+    }
+  }
+  return { seconds: (performance.now() - began) / 1000 };
+}
+
+async function subscribe(request: Request, signal: AbortSignal, emit: Emit): Promise<object> {
+  await using messages = bus().messages(request.filter, {
+    start: request.start,
+    untilEnd: request.until_end,
+    onCut: ({ sequence }) => emit({ cut: { sequence } }),
+    signal,
+  });
+  await messages.ready();
+  emit({ ready: true });
+
+  let count = 0;
+  for await (const message of messages) {
+    count += 1;
+    if (!request.quiet) {
+      emit({ message: describeMessage(message) });
+    }
+    if (request.delay_ms) {
+      await setTimeout(request.delay_ms);
+    }
+  }
+  return { count };
+}
+
+function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> {
+  const handle = async (job: Job): Promise<void> => {
+    const { subject, sequence, deliveries, text } = job;
+    emit({ job: { subject, sequence, deliveries, body: job.body.toString("base64") } });
+    if (request.delay_ms) {
+      await setTimeout(request.delay_ms, undefined, { signal: job.signal });
+    }
+    if (text.startsWith("raise")) {
+      throw new Error(`cannot handle ${text}`);
+    }
+    if (text.startsWith("dead")) {
+      throw new DeadLetter("given up");
+    }
+    if (text.startsWith("hang")) {
+      await setTimeout(2 ** 31 - 1, undefined, { signal: job.signal });
+    }
+  };
+  const settings = { ackWait: request.ack_wait_ms, retry: request.retry_ms, deliveriesMax: request.deliveries_max };
+  const consumer = bus().consumer(request.filter, request.consumer, settings);
+  return consumer.run(handle, { parallel: request.parallel, timeout: request.timeout_ms, signal });
+}
+
+function shout({ body, text }: Job): Uint8Array {
+  if (text.startsWith("raise")) {
+    throw new Error(`cannot answer ${text}`);
+  }
+  return body.map((byte) => (byte >= 0x61 && byte <= 0x7a ? byte - 0x20 : byte));
+}
+
+async function performInRoom(room: Room, request: Request, signal: AbortSignal, emit: Emit): Promise<unknown> {
+  switch (request.op) {
+    case "remove_room":
+      return room.remove({ signal });
+    case "members":
+      return { members: await room.members({ signal }) };
+    case "add_member":
+      return room.addMember(request.user, { role: request.role, signal });
+    case "remove_member":
+      return room.removeMember(request.user, { signal });
+    case "publish": {
+      const options = { id: request.message_id, headers: request.headers, signal };
+      const { sequence, duplicate } = await room.publish(Buffer.from(request.body, "base64"), options);
+      return { sequence, duplicate };
+    }
+    case "publish_many":
+      return publishMany(room, request, signal);
+    case "serve":
+      return room.serve(shout, { parallel: request.parallel, onReady: () => emit({ ready: true }), signal });
+    case "request": {
+      const reply = await room.request(Buffer.from(request.body, "base64"), { timeout: request.timeout_ms, signal });
+      return { body: reply.body.toString("base64"), failed: reply.failed };
+    }
+    case "put_file":
+      return room.putFile(request.path, { name: request.name, signal });
+    case "get_file":
+      return room.getFile(request.sequence, request.path, { signal });
+    default:
+      throw new Error(`unknown op ${request.op}`);
+  }
+}
+
+async function perform(request: Request, signal: AbortSignal, emit: Emit): Promise<unknown> {
+  switch (request.op) {
+    case "connect":
+      connected = await connect(request.profile, { timeout: request.timeout_ms, signal });
+      rooms.clear();
+      return { user: connected.user };
+    case "close":
+      return bus().close({ timeout: request.timeout_ms, signal });
+    case "cancel":
+      running.get(request.target)?.abort();
+      return {};
+    case "room":
+      return describeRoom(keep(await bus().room(request.room, { signal })));
+    case "ensure_room": {
+      const { encrypted, stored, signed, share_history: shareHistory } = request;
+      const options = { encrypted, stored, signed, shareHistory, signal };
+      return describeRoom(keep(await bus().ensureRoom(request.room, options)));
+    }
+    case "list_rooms":
+      return { subjects: (await bus().rooms(request.filter, { signal })).map((room) => room.subject) };
+    case "subscribe":
+      return subscribe(request, signal, emit);
+    case "work":
+      return work(request, signal, emit);
+    default: {
+      const room = rooms.get(request.room) ?? keep(await bus().room(request.room, { signal }));
+      return performInRoom(room, request, signal, emit);
+    }
+  }
+}
+
+async function answer(request: Request): Promise<void> {
+  const { id } = request;
+  const write = (fields: object): void => void process.stdout.write(`${JSON.stringify({ id, ...fields })}\n`);
+  const controller = new AbortController();
+  running.set(id, controller);
+  try {
+    write({ ok: (await perform(request, controller.signal, (item) => write({ item }))) ?? {} });
+  } catch (error) {
+    write({ error: describeError(error) });
+  } finally {
+    running.delete(id);
+  }
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  void answer(JSON.parse(line, (_, value: unknown) => value ?? undefined) as Request);
+}
+process.stdout.write("", () => process.exit(0));

@@ -1,0 +1,16 @@
+import { connect } from "unibus";
+
+const stop = new AbortController();
+process.once("SIGTERM", () => stop.abort());
+
+const bus = await connect();
+await bus.consumer("chat.>", "shouter").run(
+  async (message) => {
+    // Ignoring replies keeps the bot from answering itself or another bot.
+    if (message.headers["unibus-reply-to"] === undefined) {
+      await message.reply(message.text.toUpperCase(), { id: `${bus.user}-answer-${message.sequence}` });
+    }
+  },
+  { signal: stop.signal },
+);
+await bus.close();

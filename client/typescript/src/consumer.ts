@@ -1,0 +1,61 @@
+import { callable, integer, milliseconds, position, type Start, text } from "./arguments.js";
+import type { Engine } from "./engine.js";
+import { type HandlerOptions, runHandlers } from "./handlers.js";
+import type { Job, Respond } from "./message.js";
+
+/** The settings of a consumer. An existing consumer keeps its position, and the settings that are not given. */
+export interface ConsumerOptions {
+  /** The start of a new consumer. The default is `"earliest"`, and a filter allows only that and `"latest"`. */
+  start?: Start | undefined;
+  /** The name of a header. Jobs with the same value in it are delivered one after another. */
+  key?: string | undefined;
+  /** Milliseconds after which the job of a dead worker is delivered again. */
+  ackWait?: number | undefined;
+  /** Milliseconds before the first retry of a failed job. The delay doubles each time. */
+  retry?: number | undefined;
+  /** Deliveries after which a job becomes a dead letter. */
+  deliveriesMax?: number | undefined;
+}
+
+export interface RunOptions extends HandlerOptions {
+  /** Ends when the consumer has no job left. */
+  untilEmpty?: boolean | undefined;
+}
+
+/** A work queue that the cluster keeps for a room, or for each room of a filter. */
+export class Consumer {
+  readonly #engine: Engine;
+  readonly #respond: Respond;
+  readonly #step: string;
+  readonly #settings: object;
+
+  /** @internal */
+  constructor(engine: Engine, filter: string, name: string, respond: Respond, options: ConsumerOptions) {
+    const { start = "earliest", key, ackWait, retry, deliveriesMax } = options;
+    this.#settings = {
+      filter: text("filter", filter),
+      consumer: text("name", name),
+      start: position(start),
+      key: key === undefined ? key : text("key", key),
+      ack_wait_ms: milliseconds("ackWait", ackWait),
+      retry_ms: milliseconds("retry", retry),
+      deliveries_max: deliveriesMax === undefined ? deliveriesMax : integer("deliveriesMax", deliveriesMax, 1),
+    };
+    this.#engine = engine;
+    this.#respond = respond;
+    this.#step = `run the consumer ${name} of ${filter}`;
+  }
+
+  /**
+   * Creates the consumer unless it exists, and calls the handler for each job. The job is acknowledged when the handler
+   * returns or its promise resolves. It is retried if the handler throws, and given up if it throws a `DeadLetter`.
+   */
+  async run(handler: (job: Job) => unknown, options: RunOptions = {}): Promise<void> {
+    callable("handler", handler);
+    const request = { op: "work", ...this.#settings, until_empty: options.untilEmpty ?? false } as const;
+    const handle = async (job: Job): Promise<undefined> => {
+      await handler(job);
+    };
+    await runHandlers(this.#engine, { step: this.#step, request, respond: this.#respond, handle }, options);
+  }
+}

@@ -1,0 +1,125 @@
+// Passes requests to the library, and routes the frames of its results to their calls.
+
+import { addon, type NativeEngine } from "./addon.js";
+import { type Failure, UnibusError } from "./errors.js";
+
+/** Bytes before a frame's JSON: the call's id, the kind, and the lengths of the JSON and of the body. */
+const HEAD_BYTES = 20;
+const DONE = 0;
+const ITEM = 2;
+
+/** The longest delay that Node's timers accept. */
+export const TIMER_MAX_MS = 2 ** 31 - 1;
+
+const EMPTY = Buffer.alloc(0);
+
+/** The recipient of a call's results. Its methods must not throw. */
+export interface Receiver {
+  /** Takes a result after which the call goes on. `size` is the credit that it costs. */
+  item(value: unknown, body: Buffer, size: number): void;
+  done(value: unknown, body: Buffer): void;
+  fail(error: unknown): void;
+  /** Ends the call because the engine has stopped. */
+  stopped(): void;
+}
+
+/** One connection of the library. */
+export class Engine {
+  /** A function for each running worker and service, which stops it gracefully and waits for that. */
+  readonly drains = new Set<() => Promise<unknown>>();
+  /** New calls are refused once this is true. */
+  isClosed = false;
+
+  #native: NativeEngine | undefined;
+  readonly #receivers = new Map<number, Receiver>();
+  #lastId = 0;
+  /** The library's wake-up does not keep the event loop running, so this timer does while calls are awaited. */
+  readonly #keepAlive: NodeJS.Timeout;
+  #holds = 0;
+
+  constructor() {
+    this.#native = new (addon().Engine)(() => {
+      this.#dispatch();
+    });
+    this.#keepAlive = setInterval(() => undefined, TIMER_MAX_MS).unref();
+  }
+
+  /** Begins a call and returns its id. The library copies the body before this returns. */
+  begin(json: string, body: Uint8Array | undefined, receiver: Receiver): number {
+    const id = ++this.#lastId;
+    this.#native?.submit(id, json, body);
+    this.#receivers.set(id, receiver);
+    return id;
+  }
+
+  /** Gives input to a call, unless it has ended. */
+  send(id: number, json: string, body?: Uint8Array): void {
+    if (this.#receivers.has(id)) {
+      this.#native?.submit(id, json, body);
+    }
+  }
+
+  /** Ends a call, unless it has ended. Its receiver gets no further result. */
+  cancel(id: number): void {
+    if (this.#receivers.delete(id)) {
+      this.#native?.cancel(id);
+    }
+  }
+
+  /** Keeps the event loop running until the matching `release`. */
+  hold(): void {
+    if (this.#holds++ === 0) {
+      this.#keepAlive.ref();
+    }
+  }
+
+  release(): void {
+    if (--this.#holds === 0) {
+      this.#keepAlive.unref();
+    }
+  }
+
+  /** Ends all calls, connections and threads. */
+  stop(): void {
+    this.isClosed = true;
+    this.#native?.stop();
+    // The native engine refers to this object through its wake-up, so it can be collected only without this reference.
+    this.#native = undefined;
+    clearInterval(this.#keepAlive);
+    for (const receiver of this.#receivers.values()) {
+      receiver.stopped();
+    }
+    this.#receivers.clear();
+  }
+
+  #dispatch(): void {
+    const frames = this.#native?.poll() ?? EMPTY;
+    let end = 0;
+    while (end < frames.length) {
+      const head = end;
+      const id = frames.readUInt32LE(head) + frames.readUInt32LE(head + 4) * 2 ** 32;
+      const kind = frames.readUInt32LE(head + 8);
+      const jsonStart = head + HEAD_BYTES;
+      const bodyStart = jsonStart + frames.readUInt32LE(head + 12);
+      end = bodyStart + frames.readUInt32LE(head + 16);
+
+      const receiver = this.#receivers.get(id);
+      if (receiver === undefined) {
+        continue;
+      }
+      const value: unknown = JSON.parse(frames.toString("utf8", jsonStart, bodyStart));
+      // The body is copied so that a message which the program keeps does not keep its whole batch.
+      const body = bodyStart === end ? EMPTY : Buffer.from(frames.subarray(bodyStart, end));
+      if (kind === ITEM) {
+        receiver.item(value, body, end - jsonStart);
+        continue;
+      }
+      this.#receivers.delete(id);
+      if (kind === DONE) {
+        receiver.done(value, body);
+      } else {
+        receiver.fail(new UnibusError(value as Failure));
+      }
+    }
+  }
+}

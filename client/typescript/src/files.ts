@@ -1,0 +1,127 @@
+// Uploads and downloads, which hold only a few pieces of a file in memory.
+
+import { randomUUID } from "node:crypto";
+import { createReadStream } from "node:fs";
+import { open, rename, rm, stat } from "node:fs/promises";
+import { basename, dirname, join } from "node:path";
+import { Readable } from "node:stream";
+import { isUint8Array } from "node:util/types";
+
+import { type Abortable, bytes, integer, text, wrong } from "./arguments.js";
+import { admit, Call, nothing } from "./call.js";
+import type { Engine } from "./engine.js";
+import { invalid } from "./errors.js";
+import { Items } from "./items.js";
+import type { FileInfo } from "./message.js";
+import type { Destination } from "./publishing.js";
+
+/** Maximum size of a piece of an upload. The library copies each piece. */
+const PIECE_BYTES = 1024 * 1024;
+
+/** A path, the content itself, or a stream of the content. */
+export type FileSource = string | Uint8Array | AsyncIterable<Uint8Array | string>;
+
+export interface PutFileOptions extends Abortable {
+  /** The file's name in the room. It is required unless the source is a path, whose last part is the default. */
+  name?: string | undefined;
+}
+
+export interface StoredFile {
+  /** The sequence of the file's message, which `Room.getFile` takes. */
+  readonly sequence: number;
+  readonly size: number;
+}
+
+async function* piecesOf(source: FileSource): AsyncGenerator<Uint8Array, undefined> {
+  const content = typeof source === "string" ? createReadStream(source, { highWaterMark: PIECE_BYTES }) : source;
+  for await (const chunk of isUint8Array(content) ? [content] : content) {
+    const all = bytes(chunk);
+    for (let start = 0; start < all.length; start += PIECE_BYTES) {
+      yield all.subarray(start, start + PIECE_BYTES);
+    }
+  }
+}
+
+/** @internal */
+export async function putFile(
+  engine: Engine,
+  to: Destination,
+  source: FileSource,
+  options: PutFileOptions,
+): Promise<StoredFile> {
+  const isPath = typeof source === "string";
+  if (!isPath && !isUint8Array(source) && !(Symbol.asyncIterator in Object(source))) {
+    throw wrong("source", "a path, a Uint8Array or a stream", source);
+  }
+  const name = text("name", options.name ?? (isPath ? basename(source) : undefined));
+
+  // One piece is read ahead, which also listens for the errors of a stream from the start.
+  const pieces = piecesOf(source);
+  let ahead: Promise<IteratorResult<Uint8Array, undefined>>;
+  const fail = (error: unknown): void => {
+    call.fail(error);
+  };
+  const readAhead = (): void => {
+    ahead = pieces.next();
+    ahead.catch(fail);
+  };
+  const write = async (): Promise<void> => {
+    const piece = await ahead;
+    call.send({ op: piece.done ? "finish" : "write" }, piece.value);
+    readAhead();
+  };
+  const call = new Call(engine, {
+    step: `put ${name} into ${to.room}`,
+    request: { op: "put_file", to, name },
+    happened: "unknown",
+    signal: options.signal,
+    item: () => void write().catch(fail),
+    result: (stored: StoredFile) => stored,
+  });
+  readAhead();
+
+  try {
+    return await call.result;
+  } finally {
+    // A stalled source would never answer, so its end is not awaited.
+    pieces.return(undefined).catch(nothing);
+    if (source instanceof Readable) {
+      source.destroy();
+    }
+  }
+}
+
+/** @internal */
+export async function getFile(
+  engine: Engine,
+  room: string,
+  sequence: number,
+  path: string,
+  signal: AbortSignal | undefined,
+): Promise<FileInfo> {
+  const request = { op: "get_file", room, sequence: integer("sequence", sequence, 0) };
+  const step = `get the file ${sequence} of ${room}`;
+  admit(engine, step, signal);
+  const existing = await stat(text("path", path)).catch(nothing);
+  if (existing?.isFile() === false) {
+    throw invalid(`${step}: ${path} exists and is not a regular file`, "pass the path of the file to write");
+  }
+
+  // The content is verified only at its end, so it gets its name only then.
+  const partial = join(dirname(path), `.unibus-${randomUUID()}.partial`);
+  const file = await open(partial, "wx", 0o600);
+  let pieces: Items<object, FileInfo> | undefined;
+  try {
+    pieces = new Items(engine, { step, request, signal });
+    for (let piece = await pieces.next(); piece !== undefined; piece = await pieces.next()) {
+      await file.appendFile(piece.body);
+    }
+    await file.sync();
+    await rename(partial, path);
+    return await pieces.result;
+  } finally {
+    pieces?.discard();
+    await rm(partial, { force: true });
+    await file.close();
+  }
+}

@@ -1,0 +1,142 @@
+import { type Body, headerPairs } from "./arguments.js";
+import type { Engine } from "./engine.js";
+import { type Failure, UnibusError } from "./errors.js";
+import { type Ack, Publisher, type PublishOptions } from "./publishing.js";
+
+const THREAD = "unibus-thread";
+const REPLY_TO = "unibus-reply-to";
+
+export interface FileInfo {
+  /** The name that the sender chose. Do not use it as a path without checking it. */
+  readonly name: string;
+  readonly size: number;
+}
+
+/** @internal A message without its body, as the library describes it. */
+export interface Described {
+  subject: string;
+  sequence: number;
+  time_ms: number;
+  user: string;
+  encrypted: boolean;
+  headers: [string, string][];
+  file?: FileInfo;
+  unreadable?: Failure;
+}
+
+/** @internal Publishes in the room of a message. */
+export type Respond = (message: Described, body: Body, options: PublishOptions) => Promise<Ack>;
+
+/** @internal An answer never goes into a plaintext room if its message was encrypted, or if `encrypted` is true. */
+export function responder(engine: Engine, encrypted: boolean): Respond {
+  return (message, body, options) => {
+    const to = { room: message.subject, encrypted: encrypted || message.encrypted };
+    return new Publisher(engine, to).send(body, options, options.signal);
+  };
+}
+
+/** A message of a room. Logging the object does not show its body. */
+export class Message {
+  readonly subject: string;
+  readonly sequence: number;
+  readonly time: Date;
+  /** The user who published the message. */
+  readonly user: string;
+  /** The file that the message stands for, which `Room.getFile` fetches. */
+  readonly file: FileInfo | undefined;
+  /** The reason why the message cannot be read. `body` and `text` throw it. */
+  readonly error: UnibusError | undefined;
+
+  readonly #described: Described;
+  readonly #body: Buffer;
+  readonly #respond: Respond;
+  #headers: Record<string, string> | undefined;
+
+  /** @internal */
+  constructor(described: Described, body: Buffer, respond: Respond) {
+    this.subject = described.subject;
+    this.sequence = described.sequence;
+    this.time = new Date(described.time_ms);
+    this.user = described.user;
+    this.file = described.file;
+    this.error = described.unreadable && new UnibusError(described.unreadable);
+    this.#described = described;
+    this.#body = body;
+    this.#respond = respond;
+  }
+
+  /** The content. Throws `error` if the message cannot be read. */
+  get body(): Buffer {
+    if (this.error !== undefined) {
+      throw this.error;
+    }
+    return this.#body;
+  }
+
+  /** The body, decoded as UTF-8. */
+  get text(): string {
+    return this.body.toString();
+  }
+
+  /** The last value of each header. */
+  get headers(): Readonly<Record<string, string | undefined>> {
+    if (this.#headers === undefined) {
+      // The sender chooses the names, so the object has no prototype with which they could collide.
+      this.#headers = Object.create(null) as Record<string, string>;
+      for (const [name, value] of this.#described.headers) {
+        this.#headers[name] = value;
+      }
+    }
+    return this.#headers;
+  }
+
+  /** All names and values in their order, including repeated names. */
+  get rawHeaders(): readonly (readonly [string, string])[] {
+    return this.#described.headers;
+  }
+
+  /** Publishes an answer in the room and the thread of this message. */
+  async reply(body: Body, options: PublishOptions = {}): Promise<Ack> {
+    const headers = headerPairs(options.headers);
+    const thread = this.rawHeaders.find(([name]) => name === THREAD)?.[1];
+    if (thread) {
+      headers.push([THREAD, thread]);
+    }
+    // Messages of a room that stores nothing have no sequence to refer to.
+    if (this.sequence > 0) {
+      headers.push([REPLY_TO, String(this.sequence)]);
+    }
+    return this.#respond(this.#described, body, { ...options, headers });
+  }
+}
+
+/** The answer to a request. */
+export class Reply extends Message {
+  /** True if the service's handler has failed. The body then describes the failure. */
+  readonly failed: boolean;
+
+  /** @internal */
+  constructor(described: Described, body: Buffer, respond: Respond, failed: boolean) {
+    super(described, body, respond);
+    this.failed = failed;
+  }
+}
+
+/** A message that a worker or service gives to its handler. */
+export class Job extends Message {
+  /** The number of deliveries, including this one. A request is delivered once. */
+  readonly deliveries: number;
+  readonly #controller: AbortController;
+
+  /** @internal */
+  constructor(described: Described, body: Buffer, respond: Respond, deliveries: number, controller: AbortController) {
+    super(described, body, respond);
+    this.deliveries = deliveries;
+    this.#controller = controller;
+  }
+
+  /** Aborted when the handler's result no longer counts: after its timeout, or when the worker has ended. */
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+}

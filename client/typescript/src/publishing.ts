@@ -1,0 +1,151 @@
+import { type Abortable, type Body, bytes, checkSignal, headerPairs, type HeadersInit } from "./arguments.js";
+import { milliseconds, text } from "./arguments.js";
+import { admit, Call } from "./call.js";
+import type { Engine } from "./engine.js";
+import { cancelled, UnibusError } from "./errors.js";
+import { abortable } from "./signals.js";
+
+/** Unanswered messages, and their bytes, at which `enqueue` waits. They fill the line and bound the memory. */
+const IN_FLIGHT_MAX = 4096;
+const IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024;
+
+export interface PublishOptions extends Abortable {
+  /** A room stores only one message with this id, so the publish is safe to repeat. */
+  id?: string | undefined;
+  headers?: HeadersInit | undefined;
+  /** Milliseconds after which the message expires. */
+  ttl?: number | undefined;
+}
+
+/** The confirmation of a publish. In a stored room, a majority of the nodes has the message on disk. */
+export interface Ack {
+  readonly sequence: number;
+  readonly time: Date;
+  /** True if the room had a message with this id already, which `sequence` and `time` then describe. */
+  readonly duplicate: boolean;
+}
+
+/** An enqueued message. */
+export interface Pending {
+  /** Waits for the answer. If the message fails and this is never called, `Bus.close` reports the failure. */
+  ack(options?: Abortable): Promise<Ack>;
+}
+
+/** @internal The room to which a call writes. If `encrypted` is true, a plaintext room of that subject is refused. */
+export interface Destination {
+  readonly room: string;
+  readonly encrypted: boolean;
+}
+
+function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean }): Ack {
+  return { sequence: stored.sequence, time: new Date(stored.time_ms), duplicate: stored.duplicate };
+}
+
+/** @internal Publishes to one room. */
+export class Publisher {
+  readonly step: string;
+  readonly #engine: Engine;
+  readonly #to: Destination;
+  /** The request for a message without options, which is encoded only once. */
+  readonly #plain: string;
+
+  constructor(engine: Engine, to: Destination) {
+    this.step = `publish to ${to.room}`;
+    this.#engine = engine;
+    this.#to = to;
+    this.#plain = JSON.stringify({ op: "publish", to });
+  }
+
+  /** Hands a message to the library before it returns, so that messages keep the order of the calls. */
+  send(body: Body, { id, headers, ttl }: PublishOptions, signal: AbortSignal | undefined): Promise<Ack> {
+    let request: string | object = this.#plain;
+    if (id !== undefined || headers !== undefined || ttl !== undefined) {
+      request = {
+        op: "publish",
+        to: this.#to,
+        id: id === undefined ? id : text("id", id),
+        headers: headerPairs(headers),
+        ttl_ms: milliseconds("ttl", ttl),
+      };
+    }
+    const plan = { step: this.step, request, body: bytes(body), happened: "unknown", signal, result: toAck } as const;
+    return new Call(this.#engine, plan).result;
+  }
+}
+
+/** @internal Limits the enqueued messages of a bus, and remembers the failures that the program has not asked for. */
+export class Backlog {
+  readonly #engine: Engine;
+  #messages = 0;
+  #bytes = 0;
+  #waiters: (() => void)[] = [];
+  #unseenFailures = 0;
+  #unseenError: UnibusError | undefined;
+
+  constructor(engine: Engine) {
+    this.#engine = engine;
+  }
+
+  /** Sends a message at once, and then waits while too many are in flight. */
+  async enqueue(publisher: Publisher, body: Body, options: PublishOptions): Promise<Pending> {
+    const { signal } = options;
+    admit(this.#engine, publisher.step, signal);
+    const content = bytes(body);
+    const pending = this.#track(publisher.step, publisher.send(content, options, undefined), content.length);
+
+    if (this.#isFull()) {
+      const space = new Promise<void>((resolve) => this.#waiters.push(resolve));
+      await abortable(space, signal, () => cancelled(publisher.step, "unknown", signal?.reason));
+    }
+    return pending;
+  }
+
+  /** Throws if a message has failed whose answer the program has not asked for. */
+  check(): void {
+    if (this.#unseenError === undefined) {
+      return;
+    }
+    const { code, retry, remedy, message: reason } = this.#unseenError;
+    const message = `close: ${this.#unseenFailures} of the enqueued messages failed, for example with: ${reason}`;
+    throw new UnibusError({ code, message, retry, happened: "unknown", remedy }, { cause: this.#unseenError });
+  }
+
+  #track(step: string, answer: Promise<Ack>, size: number): Pending {
+    let isSeen = false;
+    let hasFailed = false;
+    const answered = (): void => {
+      this.#messages -= 1;
+      this.#bytes -= size;
+      if (this.#waiters.length > 0 && !this.#isFull()) {
+        this.#waiters.splice(0).forEach((waiter) => {
+          waiter();
+        });
+      }
+    };
+    this.#messages += 1;
+    this.#bytes += size;
+    answer.then(answered, (error: unknown) => {
+      hasFailed = true;
+      if (!isSeen) {
+        this.#unseenFailures += 1;
+        this.#unseenError ??= error as UnibusError;
+      }
+      answered();
+    });
+
+    const ack = (options?: Abortable): Promise<Ack> => {
+      const signal = options?.signal;
+      checkSignal(signal);
+      if (hasFailed && !isSeen && --this.#unseenFailures === 0) {
+        this.#unseenError = undefined;
+      }
+      isSeen = true;
+      return abortable(answer, signal, () => cancelled(step, "unknown", signal?.reason));
+    };
+    return { ack };
+  }
+
+  #isFull(): boolean {
+    return this.#messages >= IN_FLIGHT_MAX || this.#bytes >= IN_FLIGHT_BYTES_MAX;
+  }
+}

@@ -1,0 +1,156 @@
+import { isUint8Array } from "node:util/types";
+
+import { type Abortable, type Body, bytes, callable, headerPairs, type HeadersInit } from "./arguments.js";
+import { milliseconds, text } from "./arguments.js";
+import { Call, nothing } from "./call.js";
+import { Consumer, type ConsumerOptions } from "./consumer.js";
+import type { Engine } from "./engine.js";
+import { type FileSource, getFile, putFile, type PutFileOptions, type StoredFile } from "./files.js";
+import { type Duty, type HandlerOptions, runHandlers } from "./handlers.js";
+import { type Described, type FileInfo, type Job, Reply, type Respond, responder } from "./message.js";
+import { type Ack, type Backlog, type Destination, type Pending, Publisher } from "./publishing.js";
+import type { PublishOptions } from "./publishing.js";
+import { type MessagesOptions, Subscription } from "./subscription.js";
+
+const REQUEST_TIMEOUT_MS = 10_000;
+
+export type Role = "reader" | "member" | "admin";
+
+export interface Member {
+  readonly user: string;
+  readonly role: Role;
+}
+
+export interface AddMemberOptions extends Abortable {
+  /** The default is `"member"`, who may read and publish. */
+  role?: Role | undefined;
+}
+
+export interface RequestOptions extends Abortable {
+  headers?: HeadersInit | undefined;
+  /** Milliseconds to wait for the reply. The default is 10 seconds. */
+  timeout?: number | undefined;
+}
+
+/** The result of a service's handler. */
+export type Answer = Body | { body: Body; headers?: HeadersInit | undefined };
+
+/** @internal A room as the library describes it. */
+export interface DescribedRoom {
+  subject: string;
+  encrypted: boolean;
+}
+
+/** A room. If it was encrypted at the lookup, this object never sends into a plaintext room that replaces it. */
+export class Room {
+  readonly subject: string;
+  readonly encrypted: boolean;
+
+  readonly #engine: Engine;
+  readonly #backlog: Backlog;
+  readonly #to: Destination;
+  readonly #publisher: Publisher;
+  readonly #respond: Respond;
+
+  /** @internal */
+  constructor(engine: Engine, backlog: Backlog, { subject, encrypted }: DescribedRoom) {
+    this.subject = subject;
+    this.encrypted = encrypted;
+    this.#engine = engine;
+    this.#backlog = backlog;
+    this.#to = { room: subject, encrypted };
+    this.#publisher = new Publisher(engine, this.#to);
+    this.#respond = responder(engine, encrypted);
+  }
+
+  /** Publishes a message and waits for its acknowledgement. A cancelled message may still be stored. */
+  async publish(body: Body, options: PublishOptions = {}): Promise<Ack> {
+    return await this.#publisher.send(body, options, options.signal);
+  }
+
+  /**
+   * Publishes a message without waiting for its acknowledgement. It waits only while too many messages are in flight.
+   * Messages with the same `ttl` are stored in the order of the calls. The signal cancels only this wait.
+   */
+  enqueue(body: Body, options: PublishOptions = {}): Promise<Pending> {
+    return this.#backlog.enqueue(this.#publisher, body, options);
+  }
+
+  /** Subscribes to the room. */
+  messages(options: MessagesOptions = {}): Subscription {
+    return new Subscription(this.#engine, this.subject, this.#respond, options);
+  }
+
+  /** Names a work queue of the room. Nothing is sent before `run`. */
+  consumer(name: string, options: ConsumerOptions = {}): Consumer {
+    return new Consumer(this.#engine, this.subject, name, this.#respond, options);
+  }
+
+  /** Sends a request to one of the room's services, and waits for the reply. */
+  async request(body: Body, { headers, timeout, signal }: RequestOptions = {}): Promise<Reply> {
+    const timeout_ms = milliseconds("timeout", timeout) ?? REQUEST_TIMEOUT_MS;
+    return new Call(this.#engine, {
+      step: `request to ${this.subject}`,
+      request: { op: "request", to: this.#to, headers: headerPairs(headers), timeout_ms },
+      body: bytes(body),
+      happened: "unknown",
+      signal,
+      result: ({ message, failed }: { message: Described; failed: boolean }, content: Buffer) =>
+        new Reply(message, content, this.#respond, failed),
+    }).result;
+  }
+
+  /** Answers requests with the handler's result until it is stopped. If the handler throws, the reply is `failed`. */
+  async serve(handler: (request: Job) => Answer | Promise<Answer>, options: HandlerOptions = {}): Promise<void> {
+    callable("handler", handler);
+    const handle: Duty["handle"] = async (job) => {
+      const answer = await handler(job);
+      const isBare = typeof answer !== "object" || isUint8Array(answer);
+      const { body, headers } = isBare ? { body: answer, headers: undefined } : answer;
+      return { body: bytes(body), headers: headerPairs(headers) };
+    };
+    const request = { op: "serve", to: this.#to } as const;
+    const duty = { step: `serve ${this.subject}`, request, respond: this.#respond, handle };
+    await runHandlers(this.#engine, duty, options);
+  }
+
+  /** Stores a file of any size. Readers see it only once it is complete. */
+  putFile(source: FileSource, options: PutFileOptions = {}): Promise<StoredFile> {
+    return putFile(this.#engine, this.#to, source, options);
+  }
+
+  /** Writes a file to `path`, readable only for its owner. The path is untouched unless the whole file is verified. */
+  getFile(sequence: number, path: string, { signal }: Abortable = {}): Promise<FileInfo> {
+    return getFile(this.#engine, this.subject, sequence, path, signal);
+  }
+
+  async members({ signal }: Abortable = {}): Promise<Member[]> {
+    return new Call(this.#engine, {
+      step: `list the members of ${this.subject}`,
+      request: { op: "members", room: this.subject },
+      happened: "none",
+      signal,
+      result: ({ members }: { members: Member[] }) => members,
+    }).result;
+  }
+
+  async addMember(user: string, { role = "member", signal }: AddMemberOptions = {}): Promise<void> {
+    const request = { op: "add_member", user: text("user", user), role };
+    await this.#change(`add ${user} to ${this.subject}`, request, signal);
+  }
+
+  async removeMember(user: string, { signal }: Abortable = {}): Promise<void> {
+    const request = { op: "remove_member", user: text("user", user) };
+    await this.#change(`remove ${user} from ${this.subject}`, request, signal);
+  }
+
+  /** Removes the room with all its messages. */
+  async remove({ signal }: Abortable = {}): Promise<void> {
+    await this.#change(`remove ${this.subject}`, { op: "remove_room" }, signal);
+  }
+
+  #change(step: string, fields: object, signal: AbortSignal | undefined): Promise<undefined> {
+    const request = { ...fields, room: this.subject };
+    return new Call(this.#engine, { step, request, happened: "unknown", signal, result: nothing }).result;
+  }
+}

@@ -1,0 +1,113 @@
+// A cluster of one node under a temporary home directory, and the means that all tests share.
+
+import assert from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { after, test, type TestContext } from "node:test";
+import { promisify } from "node:util";
+
+import { type Bus, connect, type EnsureRoomOptions, type Message, type Room, UnibusError } from "unibus";
+
+/** The time after which a test counts as hung. */
+export const TIMEOUT_MS = 120_000;
+
+export const bin = process.env["BIN"] ?? assert.fail("BIN must name the directory of unibus-node and unibusctl");
+export const checkout = process.env["CHECKOUT"] ?? assert.fail("CHECKOUT must name the repository");
+export const home = mkdtempSync(join(tmpdir(), "unibus-typescript-"));
+export const execute = promisify(execFile);
+
+for (const name of Object.keys(process.env).filter((name) => /^(UNIBUS_|XDG_|CREDENTIALS_DIRECTORY)/.test(name))) {
+  Reflect.deleteProperty(process.env, name);
+}
+process.env["HOME"] = home;
+
+const dev = spawn(join(bin, "unibus-node"), ["dev", "--nodes", "1", "--dir", join(home, "dev")], {
+  stdio: ["ignore", "pipe", "inherit"],
+});
+process.on("exit", () => dev.kill("SIGINT"));
+await new Promise((resolve, reject) => {
+  createInterface({ input: dev.stdout }).on("line", (line) => {
+    if (line.includes("Ctrl-C")) {
+      resolve(line);
+    }
+  });
+  dev.on("exit", () => reject(new Error("the cluster has ended before it was ready")));
+});
+
+/** The admin's connection. */
+export const bus = await connect("dev");
+
+after(async () => {
+  dev.kill("SIGINT");
+  await once(dev, "exit");
+  rmSync(home, { recursive: true });
+});
+
+/** Declares a test that fails if it hangs. */
+export function check(name: string, body: (context: TestContext) => Promise<void>): void {
+  test(name, { timeout: TIMEOUT_MS }, body);
+}
+
+export async function ctl(...args: string[]): Promise<string> {
+  return (await execute(join(bin, "unibusctl"), args, { cwd: home })).stdout;
+}
+
+let rooms = 0;
+
+export function newRoom(options?: EnsureRoomOptions, owner: Bus = bus): Promise<Room> {
+  return owner.ensureRoom(`test.room${++rooms}`, options);
+}
+
+/** Creates a service, and connects as it with a bundle in the environment. */
+export async function newService(name: string): Promise<Bus> {
+  process.env["UNIBUS_CREDENTIALS"] = (await ctl("service", "new", name, "--out", "-")).trim();
+  try {
+    return await connect();
+  } finally {
+    delete process.env["UNIBUS_CREDENTIALS"];
+  }
+}
+
+export async function stored(room: Room): Promise<Message[]> {
+  const messages = [];
+  for await (const message of room.messages({ start: "earliest", untilEnd: true })) {
+    messages.push(message);
+  }
+  return messages;
+}
+
+export async function storedTexts(room: Room): Promise<string[]> {
+  return (await stored(room)).map((message) => message.text);
+}
+
+/** Returns the error of a call that must fail. */
+export async function failure(call: Promise<unknown>): Promise<UnibusError> {
+  const error = await call.then(
+    () => assert.fail("the call has succeeded"),
+    (error: unknown) => error,
+  );
+  assert.ok(error instanceof UnibusError, String(error));
+  return error;
+}
+
+/** Runs `work` while the node answers nothing. */
+export async function duringOutage(work: () => Promise<void>): Promise<void> {
+  const pid = Number.parseInt(readFileSync(join(home, "dev/n1/pid"), "utf8"));
+  process.kill(pid, "SIGSTOP");
+  try {
+    await work();
+  } finally {
+    process.kill(pid, "SIGCONT");
+  }
+}
+
+/** Returns a promise and the function that resolves it. */
+export function latch(): { opened: Promise<void>; open: () => void } {
+  let open = (): void => undefined;
+  const opened = new Promise<void>((resolve) => (open = resolve));
+  return { opened, open };
+}

@@ -1,0 +1,147 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { setTimeout } from "node:timers/promises";
+
+import { DeadLetter, type Job, type Room } from "unibus";
+
+import { check, ctl, failure, latch, newRoom } from "./cluster.js";
+
+/** Returns the jobs that the consumer `w` still has. */
+async function leftJobs(room: Room): Promise<string[]> {
+  const left: string[] = [];
+  await room.consumer("w").run((job) => left.push(job.text), { untilEmpty: true });
+  return left;
+}
+
+check("handlers run in parallel up to the limit, and their jobs are acknowledged", async () => {
+  const room = await newRoom();
+  await Promise.all(Array.from({ length: 9 }, (_, number) => room.publish(String(number))));
+  const full = latch();
+  const counts = { running: 0, most: 0, done: 0 };
+  const handle = async (): Promise<void> => {
+    counts.most = Math.max(counts.most, ++counts.running);
+    if (counts.running === 3) {
+      full.open();
+    }
+    await full.opened;
+    await setTimeout(10);
+    counts.running -= 1;
+    counts.done += 1;
+  };
+
+  await room.consumer("w").run(handle, { parallel: 3, untilEmpty: true });
+
+  assert.deepEqual(counts, { running: 0, most: 3, done: 9 });
+  assert.deepEqual(await leftJobs(room), []);
+});
+
+check("a handler that throws is retried, and the nodes learn only the error's type", async () => {
+  const room = await newRoom();
+  await room.publish("door code");
+  await room.publish("hopeless");
+  const stop = new AbortController();
+  const logged: string[] = [];
+  const handle = (job: Job): never => {
+    throw job.text === "hopeless" ? new DeadLetter("no use \ud800") : new RangeError(`${job.text} ${job.deliveries}`);
+  };
+  const onError = (error: unknown): void => {
+    if (logged.push((error as Error).message) === 3) {
+      stop.abort();
+    }
+  };
+
+  await room.consumer("w", { retry: 100, deliveriesMax: 2 }).run(handle, { onError, signal: stop.signal });
+
+  assert.deepEqual(logged.sort(), ["door code 1", "door code 2", "no use \ud800"]);
+  const dead = await ctl("consumer", "dead", "list", room.subject, "w");
+  assert.match(dead, /RangeError[^]*no use/);
+  assert.doesNotMatch(dead, /door code/);
+});
+
+check("a handler that hangs is aborted, and its late result acknowledges nothing", async () => {
+  const room = await newRoom();
+  await room.publish("slow");
+  const stop = new AbortController();
+  const events: string[] = [];
+  const handle = async (job: Job): Promise<void> => {
+    events.push(`delivery ${job.deliveries}`);
+    if (job.deliveries === 1) {
+      await once(job.signal, "abort");
+    } else {
+      stop.abort();
+    }
+  };
+  const onError = (error: unknown): void => void events.push((error as Error).name);
+
+  await room.consumer("w", { retry: 100 }).run(handle, { timeout: 500, onError, signal: stop.signal });
+
+  assert.deepEqual(events, ["delivery 1", "TimeoutError", "delivery 2"]);
+});
+
+check("a stopped worker finishes its running job and leaves the others", async () => {
+  const room = await newRoom();
+  await room.publish("first");
+  await room.publish("second");
+  const stop = new AbortController();
+  const done: string[] = [];
+  const handle = async (job: Job): Promise<void> => {
+    stop.abort();
+    await setTimeout(200, undefined, { signal: job.signal });
+    done.push(job.text);
+  };
+
+  await room.consumer("w").run(handle, { signal: stop.signal });
+
+  assert.deepEqual([done, await leftJobs(room)], [["first"], ["second"]]);
+});
+
+check("a worker that is stopped before it is ready ends without a job", async () => {
+  const room = await newRoom();
+  await room.publish("kept");
+  const stop = new AbortController();
+
+  const run = room.consumer("early").run(() => assert.fail("no job is expected"), { signal: stop.signal });
+  stop.abort();
+  await run;
+
+  assert.deepEqual(await leftJobs(room), ["kept"]);
+});
+
+check("a callback that throws ends its worker with that error", async () => {
+  const room = await newRoom();
+  await room.publish("job");
+  const thrower = (message: string) => (): never => {
+    throw new Error(message);
+  };
+
+  await assert.rejects(room.consumer("w").run(thrower("handler"), { onError: thrower("logger") }), /logger/);
+});
+
+check("a service answers, and tells a requester only the type of its failure", async () => {
+  const room = await newRoom({ stored: false });
+  assert.equal((await failure(room.request("nobody", { timeout: 500 }))).happened, "none");
+  const stop = new AbortController();
+  const ready = latch();
+  const logged: unknown[] = [];
+  const serving = room.serve(
+    (request) => {
+      if (request.text === "door code") {
+        throw new SyntaxError(request.text);
+      }
+      return request.text === "nothing" ? (null as never) : { body: request.text.toUpperCase(), headers: { n: "1" } };
+    },
+    { parallel: 2, signal: stop.signal, onReady: ready.open, onError: (error) => logged.push(error) },
+  );
+  await ready.opened;
+
+  const failed = await room.request("door code");
+  const empty = await room.request("nothing");
+  const reply = await room.request("hello");
+  stop.abort();
+  await serving;
+
+  assert.deepEqual([failed.failed, empty.failed, logged.length], [true, true, 2]);
+  assert.match(failed.text, /SyntaxError/);
+  assert.doesNotMatch(failed.text, /door code/);
+  assert.deepEqual([reply.failed, reply.text, reply.headers["n"]], [false, "HELLO", "1"]);
+});
