@@ -1,0 +1,85 @@
+//! Storing and fetching files.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::check::{Checked, require, same};
+use crate::driver::Driver;
+use crate::ops::{Kind, noise};
+use crate::suite::{Sdk, Trial};
+
+/// Three parts, of which the last is short.
+const SIZE: usize = (512 << 10) + 17;
+const NAME: &str = "report ü.bin";
+
+/// A stored file whose content is [`noise`].
+pub struct StoredFile {
+    room: String,
+    sequence: u64,
+    size: usize,
+}
+
+/// Stores a file.
+pub async fn put(sdk: &Sdk<'_>, driver: &Driver, room: &str, size: usize) -> Checked<StoredFile> {
+    let path = sdk.dir.join("upload");
+    fs::write(&path, noise(size))?;
+    let stored = driver.call(json!({ "op": "put_file", "room": room, "name": NAME, "path": path })).await?;
+    same("the size of the stored file", &stored["size"], &size)?;
+    Ok(StoredFile { room: room.into(), sequence: stored["sequence"].as_u64().ok_or("put_file: no sequence")?, size })
+}
+
+/// Fetches a file, and checks its name and content.
+pub async fn get(sdk: &Sdk<'_>, driver: &Driver, file: &StoredFile) -> Checked {
+    let StoredFile { room, sequence, size } = file;
+    let path = sdk.dir.join(format!("{room}-{sequence}"));
+    let found = driver.call(json!({ "op": "get_file", "room": room, "sequence": sequence, "path": path })).await?;
+    same("name and size of the file", [&found["name"], &found["size"]], [&json!(NAME), &json!(size)])?;
+    require(fs::read(&path)? == noise(*size), format!("the file {room}/{sequence} has another content"))
+}
+
+pub async fn files(trial: &Trial<'_>) -> Checked {
+    let readers: Vec<_> = trial.sdks.iter().map(|sdk| sdk.person).collect();
+    let write = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.service).await?;
+        let plaintext = sdk.room(&driver, Kind::Plaintext, &readers).await?;
+        let encrypted = sdk.room(&driver, Kind::Encrypted, &readers).await?;
+        let mut files = Vec::new();
+        for (room, size) in [(&plaintext, SIZE), (&encrypted, SIZE), (&encrypted, 0)] {
+            let file = put(sdk, &driver, room, size).await?;
+            let copy = format!("{room}-{}", file.sequence);
+            sdk.cluster.ctl(sdk.service, &format!("blob get {room}/{} --out {copy}", file.sequence)).await?;
+            let content = fs::read(sdk.service.home.join(&copy))?;
+            require(content == noise(size), format!("unibusctl reads another content from {copy}"))?;
+            files.push(file);
+        }
+        Ok(files)
+    };
+    let written = trial.each(write).await;
+
+    let read = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.person).await?;
+        for file in written.iter().flat_map(|(_, files)| files) {
+            get(sdk, &driver, file).await?;
+        }
+        Ok(())
+    };
+    trial.each(read).await;
+    Ok(())
+}
+
+pub async fn broken_files(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    let room = sdk.room(&driver, Kind::Encrypted, &[]).await?;
+    let file = put(sdk, &driver, &room, SIZE).await?;
+    let message = driver.publish(&room, "no file").await?;
+    let folder = sdk.dir.join("downloads");
+    fs::create_dir(&folder)?;
+    let get = |sequence| json!({ "op": "get_file", "room": room, "sequence": sequence, "path": folder.join("file") });
+
+    driver.refuses(get(message), &["INVALID"]).await?;
+    sdk.ctl(&format!("room purge {room} --before {} --yes", file.sequence)).await?;
+    driver.refuses(get(file.sequence), &["OUT_OF_RANGE"]).await?;
+
+    same("files that failed downloads have left", fs::read_dir(&folder)?.count(), 0)
+}

@@ -1,0 +1,90 @@
+//! The scenarios. Each one starts its own drivers and uses its own rooms.
+//!
+//! Where languages meet, `unibusctl` first checks the work of each one alone. A language that fails that check is left
+//! out, so that its fault is not blamed on the others.
+
+mod access;
+mod errors;
+mod faults;
+mod files;
+mod lines;
+mod messages;
+mod requests;
+mod rooms;
+mod workers;
+
+use futures::future::LocalBoxFuture;
+
+use crate::check::Checked;
+use crate::suite::Trial;
+
+/// The runs that include a scenario.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Tier {
+    /// Every run.
+    Quick,
+    /// A run with `--full`.
+    Full,
+    /// Only a run that names it.
+    Named,
+}
+
+/// A promise of the SDKs, with its test.
+pub struct Scenario {
+    pub name: &'static str,
+    pub tier: Tier,
+    pub promise: &'static str,
+    /// Records the failures of languages in the trial. Its own error is a failure of the cluster.
+    pub run: for<'a> fn(&'a Trial<'a>) -> LocalBoxFuture<'a, Checked>,
+}
+
+/// Declares a scenario that runs for `each` language by itself, or for `all` languages together.
+macro_rules! scenario {
+    ($name:literal, $tier:ident, each $run:path, $promise:literal) => {
+        Scenario {
+            name: $name,
+            tier: Tier::$tier,
+            promise: $promise,
+            run: |trial| {
+                Box::pin(async move {
+                    trial.each(async |sdk| $run(sdk).await).await;
+                    Ok(())
+                })
+            },
+        }
+    };
+    ($name:literal, $tier:ident, all $run:path, $promise:literal) => {
+        Scenario { name: $name, tier: Tier::$tier, promise: $promise, run: |trial| Box::pin($run(trial)) }
+    };
+}
+
+/// All scenarios, in the order in which they run.
+pub const SCENARIOS: &[Scenario] = &[
+    scenario!("rooms", Quick, each rooms::rooms, "Rooms are found, created with their policy, listed and removed"),
+    scenario!("members", Quick, each rooms::members, "Members are added, listed and removed, and their roles hold"),
+    scenario!("messages", Quick, all messages::messages, "Everybody reads everybody's messages of every kind"),
+    scenario!("subscriptions", Quick, each messages::subscriptions, "Starts, filters and ephemeral rooms work"),
+    scenario!("files", Quick, all files::files, "Everybody reads everybody's files"),
+    scenario!("broken-files", Quick, each files::broken_files, "A failed download leaves nothing behind"),
+    scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
+    scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
+    scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
+    scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),
+    scenario!("stopped-worker", Quick, each workers::stopped_worker, "A graceful stop finishes the running jobs"),
+    scenario!("killed-worker", Quick, each workers::killed_worker, "A killed worker's jobs go to the next one"),
+    scenario!("requests", Quick, all requests::requests, "Everybody calls everybody's service"),
+    scenario!("credentials", Quick, each errors::credentials, "Missing or wrong credentials are a clear error"),
+    scenario!("bad-input", Quick, each errors::bad_input, "Bad input is refused, and harms no other message"),
+    scenario!("endings", Quick, each errors::endings, "Cancelling, closing and exiting tell the truth"),
+    scenario!("late-joiner", Quick, each access::late_joiner, "Earlier messages are unreadable unless shared"),
+    scenario!("removed-member", Quick, each access::removed_member, "A removed member reads nothing later"),
+    scenario!("replaced-room", Quick, each rooms::replaced_room, "A plaintext successor gets no secret"),
+    scenario!("killed-nodes", Quick, all faults::killed_nodes, "Killed nodes lose, repeat and reorder nothing"),
+    scenario!("stopped-nodes", Quick, all faults::stopped_nodes, "Frozen nodes lose, repeat and reorder nothing"),
+    scenario!("revocation", Quick, each access::revocation, "A revoked user's calls end with an error"),
+    scenario!("replicas", Quick, each access::replicas, "Replicas with empty disks share one identity"),
+    scenario!("restore", Quick, all faults::restore, "Running programs are told of a restore, and go on"),
+    scenario!("distance", Full, all lines::distance, "Everything works 150 ms from the nodes, without waiting in turn"),
+    scenario!("slow-line", Full, all lines::slow_line, "Large messages cross a line of 1 Mbit/s once"),
+    scenario!("token-renewal", Named, each access::token_renewal, "A connection outlives its token (16 minutes)"),
+];

@@ -1,0 +1,57 @@
+//! Requests and services.
+
+use futures::future::try_join_all;
+use serde_json::json;
+
+use crate::check::{Checked, require, same};
+use crate::driver::Driver;
+use crate::ops::{self, Kind, numbered, text, with};
+use crate::suite::{Sdk, Trial};
+
+/// More requests at a time than a service has handlers.
+const CONCURRENT: usize = 6;
+
+pub async fn requests(trial: &Trial<'_>) -> Checked {
+    let callers: Vec<_> = trial.sdks.iter().map(|sdk| sdk.person).collect();
+    let serve = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.service).await?;
+        let room = sdk.room(&driver, Kind::Ephemeral, &callers).await?;
+        let unanswered = with(ops::request(&room, "anybody?"), json!({ "timeout_ms": 1_000 }));
+        let error = driver.refuses(unanswered, &["OVERLOADED"]).await?;
+        same("happened, without a service", &error["happened"], "none")?;
+
+        let service = driver.serve(&room).await?;
+        let answer = sdk.cluster.ctl(sdk.person, &format!("request {room} hello")).await?;
+        same("the answer to unibusctl", answer.trim(), "HELLO")?;
+        Ok((driver, room, service))
+    };
+    let services = trial.each(serve).await;
+
+    let call = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.person).await?;
+        for (_, (_, room, _)) in &services {
+            let reply = driver.call(ops::request(room, "raise door-code-4711")).await?;
+            same(&format!("failed, after the handler in {room} has raised"), &reply["failed"], &true)?;
+            let reason = text(&reply);
+            require(!reason.contains("door-code"), format!("the service in {room} tells its error's text: {reason}"))?;
+            let questions = numbered(sdk.language, CONCURRENT);
+            try_join_all(questions.iter().map(|question| ask(&driver, room, question))).await?;
+        }
+        Ok(())
+    };
+    trial.each(call).await;
+
+    for (sdk, (driver, _, service)) in services {
+        if let Err(failure) = driver.cancel(service).await.and_then(|ending| ending.ok()) {
+            sdk.fail(failure);
+        }
+    }
+    Ok(())
+}
+
+/// Sends a request to a driver's service, and checks the answer.
+pub async fn ask(driver: &Driver, room: &str, question: &str) -> Checked {
+    let reply = driver.call(ops::request(room, question)).await?;
+    same(&format!("the answer in {room}"), text(&reply), question.to_uppercase())?;
+    same("failed", &reply["failed"], &false)
+}
