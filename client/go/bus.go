@@ -1,0 +1,326 @@
+// Package unibus is the Go SDK of unibus. It signs in, fails over, resends without duplicates and encrypts end to end.
+// All types are safe for concurrent use.
+//
+//	bus, err := unibus.Connect(ctx)
+//	room, err := bus.EnsureRoom(ctx, "ops.jobs")
+//	ack, err := room.Publish(ctx, body, unibus.ID("order-7"))
+//	err = room.Consumer("workers").Run(ctx, handle, unibus.Parallel(8))
+//
+// The SDK logs through the default logger of [log/slog].
+package unibus
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"unibus/internal/credentials"
+	"unibus/internal/e2e"
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/publish"
+	"unibus/internal/signed"
+	"unibus/internal/transport"
+	v1 "unibus/v1"
+)
+
+const (
+	defaultPatience = 30 * time.Second
+	pageSize        = 1000
+)
+
+// Bus is a signed-in connection to a cluster.
+type Bus struct {
+	conn     *transport.Conn
+	keys     *e2e.Keys
+	identity *signed.Identity
+	announce sync.Once
+
+	mu sync.Mutex
+	// rooms holds the rooms in use by id, so that all lookups of a room share one publisher.
+	rooms    map[string]*Room
+	replaced []*Room
+	isClosed bool
+}
+
+// ConnectOption is an option of [Connect].
+type ConnectOption func(*connectOptions)
+
+type connectOptions struct {
+	profile  string
+	bundle   *string
+	patience time.Duration
+	dial     []grpc.DialOption
+}
+
+// Profile signs in with a profile of unibusctl. The empty name has no effect.
+func Profile(name string) ConnectOption { return func(o *connectOptions) { o.profile = name } }
+
+// Credentials signs in with a bundle from `unibusctl service new` that the program has fetched itself.
+func Credentials(bundle string) ConnectOption { return func(o *connectOptions) { o.bundle = &bundle } }
+
+// RetryFor sets the time for which a call is retried while the cluster does not answer. The default is 30 seconds.
+func RetryFor(limit time.Duration) ConnectOption {
+	return func(o *connectOptions) { o.patience = limit }
+}
+
+func apply[T any, O ~func(*T)](settings T, options []O) T {
+	for _, option := range options {
+		option(&settings)
+	}
+	return settings
+}
+
+// Connect signs in. Without options it uses the profile in UNIBUS_PROFILE, or else the credentials in the
+// environment, or else the default profile. The context limits only this call.
+func Connect(ctx context.Context, options ...ConnectOption) (*Bus, error) {
+	o := apply(connectOptions{patience: defaultPatience}, options)
+	var given *credentials.Credentials
+	var err error
+	switch {
+	case o.patience <= 0:
+		err = fault.New(fault.Invalid, "connect: RetryFor is %v, expected a positive time", o.patience)
+	case o.bundle != nil && o.profile != "":
+		err = fault.New(fault.Invalid, "connect: found both Profile and Credentials, expected one")
+	case o.bundle != nil:
+		given, err = credentials.FromBundle(*o.bundle)
+	default:
+		given, err = credentials.Load(ctx, o.profile)
+	}
+	if err != nil {
+		return nil, err
+	}
+	trust, err := e2e.ParseTrust(given.Trust)
+	if err != nil {
+		return nil, err
+	}
+
+	conn, err := transport.Dial(ctx, given, o.patience, o.dial...)
+	if err != nil {
+		return nil, err
+	}
+	keys, err := e2e.New(conn, conn.Cluster(), given, trust)
+	if err != nil {
+		conn.Close(err)
+		return nil, err
+	}
+	return &Bus{conn: conn, keys: keys, identity: given.Identity, rooms: map[string]*Room{}}, nil
+}
+
+// User returns the name of the signed-in user.
+func (b *Bus) User() string { return b.identity.Device.User }
+
+// Conn returns a connection for the generated clients in package unibus/v1. It signs in, and retries unary calls at
+// other nodes. It neither encrypts nor verifies anything.
+func (b *Bus) Conn() grpc.ClientConnInterface { return b.conn }
+
+// Close waits for the answers to all publishes until the context ends, and then ends all other calls. The error is
+// [ErrOutcomeUnknown] if messages were left unanswered. Closing again does nothing.
+func (b *Bus) Close(ctx context.Context) error {
+	b.mu.Lock()
+	b.isClosed = true
+	rooms := slices.AppendSeq(b.replaced, maps.Values(b.rooms))
+	b.replaced = nil
+	clear(b.rooms)
+	b.mu.Unlock()
+	defer b.conn.Close(publish.Closed())
+
+	for _, room := range rooms {
+		room.publisher.Refuse()
+	}
+	unanswered := 0
+	for _, room := range rooms {
+		unanswered += room.publisher.Drain(ctx)
+	}
+	if unanswered > 0 {
+		return fault.New(fault.OutcomeUnknown, "close: %d messages have no answer, and may be stored or not", unanswered)
+	}
+	return nil
+}
+
+func checkSubject(subject string) error {
+	if names.IsSubject(subject) {
+		return nil
+	}
+	return fault.New(fault.Invalid, "subject %.80q: expected 1 to 16 tokens of A-Z a-z 0-9 _ - joined by dots", subject)
+}
+
+func checkFilter(filter string) error {
+	if names.IsFilter(filter) {
+		return nil
+	}
+	return fault.New(fault.Invalid, "filter %.80q: expected a subject, with * for a token or a last > for the rest", filter)
+}
+
+func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
+	answer, err := v1.NewRoomServiceClient(b.conn).GetRoom(ctx, &v1.GetRoomRequest{Room: room})
+	return answer.GetRoom(), err
+}
+
+// Room finds a room and verifies it. It never creates one: the error is [ErrRoomNotFound] if the room does not exist
+// or the user may not read it.
+func (b *Bus) Room(ctx context.Context, subject string) (*Room, error) {
+	if err := checkSubject(subject); err != nil {
+		return nil, err
+	}
+	found, err := b.lookUp(ctx, names.BySubject(subject))
+	if err != nil {
+		return nil, err
+	}
+	return b.open(ctx, subject, found)
+}
+
+func (b *Bus) open(ctx context.Context, subject string, found *v1.Room) (*Room, error) {
+	if found.GetPolicy() == nil {
+		return nil, fault.New(fault.VersionSkew, "room %s: the node's answer has no policy", subject)
+	}
+	found.Subject = subject
+	protection, err := b.keys.Resolve(ctx, subject, found)
+	switch {
+	case err != nil:
+		return nil, err
+	case protection == e2e.Letters:
+		return nil, e2e.NoKeyrings(subject)
+	case protection == e2e.Keyrings:
+		// If the device has run an older client, writers stop sending it letters only after this call. It can wait.
+		b.announce.Do(func() {
+			go v1.NewKeyServiceClient(b.conn).PublishKeys(b.conn.Life(), &v1.PublishKeysRequest{ReadsKeyrings: true})
+		})
+	}
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	id := string(found.RoomId)
+	known := b.rooms[id]
+	switch {
+	case b.isClosed:
+		return nil, publish.Closed()
+	case known != nil && known.protection == protection && known.info.Subject == subject &&
+		known.info.FeatureLevel == found.FeatureLevel:
+		return known, nil
+	case known != nil:
+		b.replaced = append(b.replaced, known)
+	}
+	room := &Room{bus: b, id: id, info: found, protection: protection, opening: make(chan struct{}, 1)}
+	room.publisher = publish.New(b.conn, b.keys, found, protection)
+	b.rooms[id] = room
+	return room, nil
+}
+
+// RoomOption is an option of [Bus.EnsureRoom].
+type RoomOption func(*roomOptions)
+
+type roomOptions struct{ Encrypted, Stored, Signed, ShareHistory bool }
+
+// Plaintext turns encryption off, so that the nodes can read the room's messages.
+func Plaintext() RoomOption { return func(o *roomOptions) { o.Encrypted = false } }
+
+// Ephemeral delivers each message only to the current subscribers, and stores none.
+func Ephemeral() RoomOption { return func(o *roomOptions) { o.Stored = false } }
+
+// Signed makes every message of a [Plaintext] room carry its sender's signature.
+func Signed() RoomOption { return func(o *roomOptions) { o.Signed = true } }
+
+// ShareHistory lets a new member of an encrypted room read its earlier messages.
+func ShareHistory() RoomOption { return func(o *roomOptions) { o.ShareHistory = true } }
+
+// EnsureRoom returns a room, and creates it first if it does not exist. Without options the room is encrypted and
+// stored. The error is [ErrAlreadyExists] if the room exists with other options, or the user may not read it.
+func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOption) (*Room, error) {
+	wanted := apply(roomOptions{Encrypted: true, Stored: true}, options)
+	if err := checkSubject(subject); err != nil {
+		return nil, err
+	}
+	if wanted.Signed && wanted.Encrypted {
+		return nil, fault.New(fault.Invalid, "ensure room %s: only a Plaintext room can be Signed", subject)
+	}
+
+	found, err := b.lookUp(ctx, names.BySubject(subject))
+	if errors.Is(err, fault.RoomNotFound) {
+		found, err = b.create(ctx, subject, wanted)
+	}
+	if errors.Is(err, fault.AlreadyExists) {
+		// Another program has created the room meanwhile, or the user is not a member.
+		if other, lookupErr := b.lookUp(ctx, names.BySubject(subject)); lookupErr == nil {
+			found, err = other, nil
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	policy := found.GetPolicy()
+	existing := roomOptions{policy.GetEncrypt(), policy.GetPersist(), policy.GetSign(), policy.GetShareHistory()}
+	if existing != wanted {
+		const problem = "ensure room %s: the room exists with a different policy: found %+v, expected %+v"
+		err := fault.New(fault.AlreadyExists, problem, subject, existing, wanted)
+		return nil, fault.Advise(err, "change the room with `unibusctl room update`, or use another subject")
+	}
+	return b.open(ctx, subject, found)
+}
+
+func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*v1.Room, error) {
+	// The id begins with 6 bytes of the time, so that rooms sort by age.
+	now := b.conn.NowMs()
+	e := &v1.RosterEvent{
+		RoomId:                append(binary.BigEndian.AppendUint64(nil, now)[2:], signed.Random(10)...),
+		Op:                    v1.RosterOp_ROSTER_OP_CREATE,
+		Subject:               subject,
+		SubjectUser:           b.User(),
+		SubjectKeyFingerprint: b.identity.Device.UserKeyFingerprint,
+		Role:                  v1.RoomRole_ROOM_ROLE_ADMIN,
+		CreatedMs:             now,
+		Policy: &v1.RoomPolicy{
+			Encrypt:      wanted.Encrypted,
+			Persist:      wanted.Stored,
+			Sign:         wanted.Signed,
+			ShareHistory: wanted.ShareHistory,
+		},
+	}
+	if wanted.Encrypted {
+		e.Keyrings = new(true)
+	}
+	event, actor, err := b.keys.SignEvent(ctx, e)
+	if err != nil {
+		return nil, err
+	}
+	answer, err := v1.NewRoomServiceClient(b.conn).CreateRoom(ctx, &v1.CreateRoomRequest{Event: event, Actor: actor})
+	return answer.GetRoom(), err
+}
+
+// RoomInfo describes a room as the nodes list it. [Bus.Room] verifies it.
+type RoomInfo struct {
+	Subject   string
+	Encrypted bool
+	Stored    bool
+	Signed    bool
+}
+
+// Rooms lists the rooms that a filter selects and the user may read, in order of their subjects. The filter ">"
+// selects all.
+func (b *Bus) Rooms(ctx context.Context, filter string) ([]RoomInfo, error) {
+	if err := checkFilter(filter); err != nil {
+		return nil, err
+	}
+	var rooms []RoomInfo
+	request := &v1.ListRoomsRequest{Filter: filter, PageSize: pageSize}
+	for {
+		page, err := v1.NewRoomServiceClient(b.conn).ListRooms(ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		for _, room := range page.Rooms {
+			policy := room.Policy
+			rooms = append(rooms, RoomInfo{room.Subject, policy.GetEncrypt(), policy.GetPersist(), policy.GetSign()})
+		}
+		if request.PageToken = page.NextPageToken; request.PageToken == "" {
+			return rooms, nil
+		}
+	}
+}

@@ -1,0 +1,345 @@
+// Command conformance is the Go driver of the conformance suite. docs/internals/conformance.md has its protocol.
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"unibus"
+)
+
+type object = map[string]any
+
+type request struct {
+	ID, Target                                          int64
+	Op, Profile, Room, Filter, User, Prefix, Name, Path string
+	Consumer                                            string
+	Role                                                unibus.Role
+	Encrypted, Stored, Signed, Quiet                    bool
+	Body                                                []byte
+	Headers                                             map[string]string
+	Count, Size, Parallel                               int
+	Sequence                                            uint64
+	Start                                               json.RawMessage
+
+	ShareHistory  bool         `json:"share_history"`
+	UntilEnd      bool         `json:"until_end"`
+	MessageID     *string      `json:"message_id"`
+	InFlight      int          `json:"in_flight"`
+	DeliveriesMax int          `json:"deliveries_max"`
+	Timeout       milliseconds `json:"timeout_ms"`
+	Delay         milliseconds `json:"delay_ms"`
+	AckWait       milliseconds `json:"ack_wait_ms"`
+	Retry         milliseconds `json:"retry_ms"`
+}
+
+type milliseconds int64
+
+func (m milliseconds) duration() time.Duration { return time.Duration(m) * time.Millisecond }
+
+type driver struct {
+	mu      sync.Mutex
+	out     *json.Encoder
+	bus     *unibus.Bus
+	rooms   map[string]*unibus.Room
+	cancels map[int64]context.CancelFunc
+}
+
+func main() {
+	d := &driver{out: json.NewEncoder(os.Stdout), rooms: map[string]*unibus.Room{}}
+	d.cancels = map[int64]context.CancelFunc{}
+	for in := json.NewDecoder(os.Stdin); ; {
+		var q request
+		if in.Decode(&q) != nil {
+			return
+		}
+		ctx, cancel := context.WithCancel(context.Background())
+		d.locked(func() { d.cancels[q.ID] = cancel })
+		go func() {
+			defer cancel()
+			result, err := d.run(ctx, q)
+			d.locked(func() { delete(d.cancels, q.ID) })
+			if err != nil {
+				d.write(q, "error", describe(err))
+			} else {
+				d.write(q, "ok", result)
+			}
+		}()
+	}
+}
+
+func (d *driver) locked(action func()) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	action()
+}
+
+func (d *driver) write(q request, kind string, value object) {
+	d.locked(func() { d.out.Encode(object{"id": q.ID, kind: value}) })
+}
+
+func describe(err error) object {
+	e, ok := errors.AsType[*unibus.Error](err)
+	if !ok {
+		e = &unibus.Error{Code: unibus.ErrInvalid, Message: err.Error()}
+		e.Retry = unibus.RetryNever
+		e.Happened = unibus.HappenedNone
+	}
+	return object{"code": e.Code, "message": e.Message, "retry": e.Retry, "happened": e.Happened, "remedy": e.Remedy}
+}
+
+func (d *driver) run(ctx context.Context, q request) (object, error) {
+	var bus *unibus.Bus
+	var room *unibus.Room
+	d.locked(func() {
+		bus = d.bus
+		room = d.rooms[q.Room]
+		if cancel := d.cancels[q.Target]; q.Op == "cancel" && cancel != nil {
+			cancel()
+		}
+	})
+	switch {
+	case q.Op == "cancel":
+		return object{}, nil
+	case q.Op == "connect":
+		return d.connect(ctx, q)
+	case bus == nil:
+		return nil, errors.New("not connected")
+	}
+
+	var err error
+	switch q.Op {
+	case "close":
+		ctx, cancel := context.WithTimeout(ctx, q.Timeout.duration())
+		defer cancel()
+		return object{}, bus.Close(ctx)
+	case "list_rooms":
+		rooms, err := bus.Rooms(ctx, q.Filter)
+		subjects := []string{}
+		for _, room := range rooms {
+			subjects = append(subjects, room.Subject)
+		}
+		return object{"subjects": subjects}, err
+	case "subscribe":
+		return d.subscribe(ctx, bus, q)
+	case "work":
+		return object{}, d.work(ctx, bus, q)
+	case "ensure_room":
+		room, err = bus.EnsureRoom(ctx, q.Room, roomOptions(q)...)
+	default:
+		if room == nil || q.Op == "room" {
+			room, err = bus.Room(ctx, q.Room)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	d.locked(func() { d.rooms[q.Room] = room })
+	return d.inRoom(ctx, room, q)
+}
+
+func (d *driver) connect(ctx context.Context, q request) (object, error) {
+	options := []unibus.ConnectOption{unibus.Profile(q.Profile)}
+	if q.Timeout > 0 {
+		options = append(options, unibus.RetryFor(q.Timeout.duration()))
+	}
+	bus, err := unibus.Connect(ctx, options...)
+	if err != nil {
+		return nil, err
+	}
+	d.locked(func() {
+		d.bus = bus
+		clear(d.rooms)
+	})
+	return object{"user": bus.User()}, nil
+}
+
+func roomOptions(q request) (options []unibus.RoomOption) {
+	if !q.Encrypted {
+		options = append(options, unibus.Plaintext())
+	}
+	if !q.Stored {
+		options = append(options, unibus.Ephemeral())
+	}
+	if q.Signed {
+		options = append(options, unibus.Signed())
+	}
+	if q.ShareHistory {
+		options = append(options, unibus.ShareHistory())
+	}
+	return options
+}
+
+func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (object, error) {
+	switch q.Op {
+	case "room", "ensure_room":
+		return object{"subject": room.Subject(), "encrypted": room.Encrypted()}, nil
+	case "remove_room":
+		return object{}, room.Remove(ctx)
+	case "members":
+		members, err := room.Members(ctx)
+		listed := []object{}
+		for _, member := range members {
+			listed = append(listed, object{"user": member.User, "role": member.Role})
+		}
+		return object{"members": listed}, err
+	case "add_member":
+		return object{}, room.AddMember(ctx, q.User, q.Role)
+	case "remove_member":
+		return object{}, room.RemoveMember(ctx, q.User)
+	case "publish":
+		var options []unibus.PublishOption
+		for _, name := range slices.Sorted(maps.Keys(q.Headers)) {
+			options = append(options, unibus.WithHeader(name, q.Headers[name]))
+		}
+		if q.MessageID != nil {
+			options = append(options, unibus.ID(*q.MessageID))
+		}
+		ack, err := room.Publish(ctx, q.Body, options...)
+		return object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}, err
+	case "publish_many":
+		begun := time.Now()
+		err := publishMany(ctx, room, q)
+		return object{"seconds": time.Since(begun).Seconds()}, err
+	case "serve":
+		ready := unibus.OnReady(func() { d.write(q, "item", object{"ready": true}) })
+		return object{}, room.Serve(ctx, capitalise, unibus.Parallel(q.Parallel), ready)
+	case "request":
+		return ask(ctx, room, q)
+	case "put_file":
+		content, err := os.Open(q.Path)
+		if err != nil {
+			return nil, err
+		}
+		defer content.Close()
+		file, err := room.PutFile(ctx, q.Name, content)
+		return object{"sequence": file.Sequence, "size": file.Size}, err
+	case "get_file":
+		file, err := room.GetFile(ctx, q.Sequence, q.Path)
+		return object{"name": file.Name, "size": file.Size}, err
+	}
+	return nil, fmt.Errorf("unknown op %q", q.Op)
+}
+
+func publishMany(ctx context.Context, room *unibus.Room, q request) error {
+	var inFlight []*unibus.Pending
+	dots := bytes.Repeat([]byte("."), q.Size)
+	var body []byte
+	for i := range q.Count {
+		body = fmt.Appendf(body[:0], "%s-%d", q.Prefix, i)
+		body = append(body, dots[min(len(body), q.Size):]...)
+		pending, err := room.Enqueue(ctx, body)
+		if err != nil {
+			return err
+		}
+		inFlight = append(inFlight, pending)
+		for ; len(inFlight) > 0 && (len(inFlight) >= q.InFlight || i == q.Count-1); inFlight = inFlight[1:] {
+			if _, err := inFlight[0].Wait(ctx); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// text makes an empty body a string instead of null.
+func text(body []byte) []byte { return append([]byte{}, body...) }
+
+func (d *driver) subscribe(ctx context.Context, bus *unibus.Bus, q request) (object, error) {
+	options := []unibus.ReadOption{unibus.OnSubscribed(func() { d.write(q, "item", object{"ready": true}) })}
+	var sequence uint64
+	if string(q.Start) == `"earliest"` {
+		options = append(options, unibus.Earliest())
+	} else if json.Unmarshal(q.Start, &sequence) == nil {
+		options = append(options, unibus.FromSequence(sequence))
+	}
+	if q.UntilEnd {
+		options = append(options, unibus.UntilEnd())
+	}
+
+	count := 0
+	for m, err := range bus.Messages(ctx, q.Filter, options...) {
+		if cut, ok := errors.AsType[*unibus.CutError](err); ok {
+			d.write(q, "item", object{"cut": object{"sequence": cut.Sequence}})
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		count++
+		if !q.Quiet {
+			d.write(q, "item", object{"message": describeMessage(m)})
+		}
+		time.Sleep(q.Delay.duration())
+	}
+	return object{"count": count}, nil
+}
+
+func describeMessage(m *unibus.Message) object {
+	headers := object{}
+	for _, header := range m.Headers {
+		headers[header.Name] = header.Value
+	}
+	described := object{"subject": m.Subject, "sequence": m.Sequence, "user": m.User, "headers": headers}
+	if body, err := m.Body(); err != nil {
+		described["unreadable"] = describe(err)["code"]
+	} else {
+		described["body"] = text(body)
+	}
+	return described
+}
+
+func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
+	handle := func(ctx context.Context, m *unibus.Message) error {
+		body, err := m.Body()
+		job := object{"subject": m.Subject, "sequence": m.Sequence, "deliveries": m.Deliveries, "body": text(body)}
+		d.write(q, "item", object{"job": job})
+		time.Sleep(q.Delay.duration())
+		switch {
+		case bytes.HasPrefix(body, []byte("raise")):
+			return fmt.Errorf("cannot handle %s", body)
+		case bytes.HasPrefix(body, []byte("dead")):
+			return unibus.DeadLetter("the job asked for it")
+		case bytes.HasPrefix(body, []byte("hang")):
+			<-ctx.Done()
+			return ctx.Err()
+		}
+		return err
+	}
+	consumer := bus.Consumer(q.Filter, q.Consumer,
+		unibus.AckWait(q.AckWait.duration()), unibus.RetryPause(q.Retry.duration()), unibus.DeliveriesMax(q.DeliveriesMax))
+	return consumer.Run(ctx, handle, unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration()))
+}
+
+func capitalise(_ context.Context, m *unibus.Message) ([]byte, error) {
+	body, err := m.Body()
+	if bytes.HasPrefix(body, []byte("raise")) {
+		return nil, fmt.Errorf("cannot answer %s", body)
+	}
+	for i, letter := range body {
+		if 'a' <= letter && letter <= 'z' {
+			body[i] -= 'a' - 'A'
+		}
+	}
+	return body, err
+}
+
+func ask(ctx context.Context, room *unibus.Room, q request) (object, error) {
+	ctx, cancel := context.WithTimeout(ctx, q.Timeout.duration())
+	defer cancel()
+	reply, err := room.Request(ctx, q.Body)
+	if failed, ok := errors.AsType[*unibus.ServiceError](err); ok {
+		return object{"body": []byte(failed.Reason), "failed": true}, nil
+	} else if err != nil {
+		return nil, err
+	}
+	body, err := reply.Body()
+	return object{"body": text(body), "failed": false}, err
+}

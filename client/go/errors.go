@@ -1,0 +1,97 @@
+package unibus
+
+import (
+	"fmt"
+
+	"unibus/internal/fault"
+)
+
+// Error is the type of the errors that this package returns. Test the code with [errors.Is], and get the other
+// fields with [errors.As]:
+//
+//	Code     the reason, one of the Err constants
+//	Message  the step, the object, and what was found
+//	Retry    whether the call may be repeated
+//	Happened whether the call may have taken effect
+//	Remedy   what a person can do about it
+//	Refusal  why one message cannot be read, such as "KEY_PENDING"; empty for other errors
+type Error = fault.Error
+
+// Code is the reason why a call failed. docs/reference/errors.md explains each one.
+type Code = fault.Code
+
+// The codes that a program may want to act on.
+const (
+	ErrInvalid          = fault.Invalid
+	ErrUnauthenticated  = fault.Unauthenticated
+	ErrForbidden        = fault.Forbidden
+	ErrRoomNotFound     = fault.RoomNotFound
+	ErrUserNotFound     = fault.UserNotFound
+	ErrDeviceNotFound   = fault.DeviceNotFound
+	ErrConsumerNotFound = fault.ConsumerNotFound
+	ErrAlreadyExists    = fault.AlreadyExists
+	ErrNotEncrypted     = fault.NotEncrypted
+	ErrIDReused         = fault.IDReused
+	ErrRoomClosed       = fault.RoomClosed
+	ErrVersionSkew      = fault.VersionSkew
+	ErrOutOfRange       = fault.OutOfRange
+	ErrRateLimited      = fault.RateLimited
+	ErrQuotaExceeded    = fault.QuotaExceeded
+	ErrOverloaded       = fault.Overloaded
+	ErrDiskFull         = fault.DiskFull
+	ErrNoLeader         = fault.NoLeader
+	ErrUnreachable      = fault.Unreachable
+	ErrOutcomeUnknown   = fault.OutcomeUnknown
+	ErrCorrupt          = fault.Corrupt
+	// ErrCancelled means that the context has ended. The error also matches the context's error.
+	ErrCancelled = fault.Cancelled
+)
+
+// The values of an error's field Retry.
+const (
+	RetryNever       = fault.Never
+	RetrySafe        = fault.Safe
+	RetryAfterRepair = fault.AfterRepair
+	RetrySameID      = fault.SameID
+)
+
+// The values of an error's field Happened.
+const (
+	HappenedNone    = fault.No
+	HappenedUnknown = fault.Unknown
+)
+
+// CutError tells a reader that a restore of the cluster has lost messages that it has read. The iteration can go on.
+type CutError struct {
+	Subject string
+	// Sequence is the first one that now names another message. It is 0 if the whole room was lost.
+	Sequence uint64
+}
+
+func (e *CutError) Error() string { return e.Unwrap().Error() }
+
+// Unwrap returns an [Error] with the code [ErrOutOfRange].
+func (e *CutError) Unwrap() error {
+	const problem = "room %s: the cluster was restored, and has lost the entries from sequence %d on"
+	err := fault.New(fault.OutOfRange, problem, e.Subject, e.Sequence)
+	return fault.Advise(err, "read on; new messages get those sequences again")
+}
+
+// ServiceError means that a service has taken a request, but its handler has failed.
+type ServiceError struct {
+	// User is the user of the service.
+	User string
+	// Reason is the service's explanation.
+	Reason string
+}
+
+func (e *ServiceError) Error() string {
+	return fmt.Sprintf("the service of %s failed: %s", e.User, e.Reason)
+}
+
+type deadLetter string
+
+func (d deadLetter) Error() string { return "dead letter: " + string(d) }
+
+// DeadLetter returns the error with which a handler gives a job up for good. The nodes can read the reason.
+func DeadLetter(reason string) error { return deadLetter(reason) }

@@ -1,0 +1,232 @@
+package unibus
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+	"unicode/utf8"
+
+	"golang.org/x/crypto/chacha20poly1305"
+
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/publish"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+const (
+	partBytes        = 256 << 10
+	noncePrefixBytes = 19
+	// An upload has up to 8 MiB on their way, and a download asks for 2 MiB at a time.
+	partsInFlight = 32
+	partsPerFetch = 8
+	laggingPause  = 20 * time.Millisecond
+)
+
+// File is a file in a room.
+type File struct {
+	// Name is the sender's choice. It may contain "/" or "..", so check it before using it as a path.
+	Name string
+	Size int64
+	// Sequence identifies the file in its room.
+	Sequence uint64
+}
+
+func partNonce(blob *v1.Blob, number uint32, isLast bool) []byte {
+	nonce := binary.BigEndian.AppendUint32(slices.Clip(blob.NoncePrefix), number)
+	if isLast {
+		return append(nonce, 1)
+	}
+	return append(nonce, 0)
+}
+
+func localError(step string, err error) error {
+	e := fault.Because(fault.New(fault.Invalid, "%s: %v", step, err), err)
+	return fault.Advise(e, "check the path, its permissions and the free space")
+}
+
+// PutFile stores content of any size without holding it in memory. Readers find the file only once it is complete.
+// The options apply to the message that names the file.
+func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, options ...PublishOption) (File, error) {
+	options = append(slices.Clip(options), WithHeader(typeHeader, fileType))
+	if err := r.check(nil, apply(publishOptions{}, options)); err != nil {
+		return File{}, err
+	}
+	if !r.info.Policy.Persist || !utf8.ValidString(name) {
+		return File{}, fault.New(fault.Invalid, "put %.80q: expected a name in UTF-8 and a room that stores messages", name)
+	}
+	blob := &v1.Blob{Name: name, Key: signed.Random(chacha20poly1305.KeySize), NoncePrefix: signed.Random(noncePrefixBytes)}
+	if err := r.putParts(ctx, blob, bufio.NewReader(content)); err != nil {
+		return File{}, err
+	}
+
+	// A user who may only publish cannot look the room up.
+	if now, _ := r.bus.lookUp(ctx, names.ByID(r.id)); blob.Parts[0].FirstSequence < now.GetFloor() {
+		err := fault.New(fault.QuotaExceeded, "put %q: retention deleted its first parts before it was complete", name)
+		return File{}, fault.Advise(err, "raise the room's limit with `unibusctl room update`")
+	}
+	ack, err := r.Publish(ctx, signed.Encode(blob), options...)
+	if err != nil {
+		return File{}, err
+	}
+	return File{name, int64(blob.Size), ack.Sequence}, nil
+}
+
+func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader) error {
+	cipher, err := chacha20poly1305.NewX(blob.Key)
+	if err != nil {
+		return err
+	}
+	sum := sha256.New()
+	var buffer bytes.Buffer
+	var inFlight []*Pending
+
+	for number, isLast := uint32(0), false; !isLast; number++ {
+		buffer.Reset()
+		size, err := buffer.ReadFrom(io.LimitReader(content, partBytes))
+		if err == nil {
+			_, err = content.Peek(1)
+		}
+		if isLast = err == io.EOF; err != nil && !isLast {
+			return localError("put "+blob.Name, err)
+		}
+		sealed := cipher.Seal(nil, partNonce(blob, number, isLast), buffer.Bytes(), nil)
+		sum.Write(sealed)
+		blob.Size += uint64(size)
+		pending, err := r.enqueue(ctx, &publish.Message{Body: sealed, IsPart: true})
+		if err != nil {
+			return err
+		}
+
+		for inFlight = append(inFlight, pending); len(inFlight) > partsInFlight || isLast && len(inFlight) > 0; {
+			ack, err := inFlight[0].Wait(ctx)
+			if err != nil {
+				return err
+			}
+			inFlight = inFlight[1:]
+			addPart(blob, ack.Sequence)
+		}
+	}
+	blob.Hash = sum.Sum(nil)
+	return nil
+}
+
+func addPart(blob *v1.Blob, sequence uint64) {
+	if len(blob.Parts) > 0 {
+		if run := blob.Parts[len(blob.Parts)-1]; run.FirstSequence+uint64(run.Count) == sequence {
+			run.Count++
+			return
+		}
+	}
+	blob.Parts = append(blob.Parts, &v1.PartRun{FirstSequence: sequence, Count: 1})
+}
+
+// GetFile downloads the file at a sequence. The path is created or replaced only once the file is verified.
+func (r *Room) GetFile(ctx context.Context, sequence uint64, path string) (File, error) {
+	partial := filepath.Join(filepath.Dir(path), ".unibus-"+rand.Text())
+	target, err := os.OpenFile(partial, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return File{}, localError("get a file into "+path, err)
+	}
+	defer os.Remove(partial)
+	defer target.Close()
+
+	file, err := r.CopyFile(ctx, sequence, target)
+	if err != nil {
+		return File{}, err
+	}
+	if err = errors.Join(target.Sync(), target.Close()); err == nil {
+		err = os.Rename(partial, path)
+	}
+	if err != nil {
+		return File{}, localError("get a file into "+path, err)
+	}
+	return file, nil
+}
+
+// CopyFile streams the file at a sequence to a writer. The file's hash is verified at the end, so discard all that was
+// written after an error.
+func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
+	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd()) {
+		if err == nil && m.Sequence == sequence {
+			_, err = m.Body()
+		}
+		if err != nil {
+			return File{}, err
+		}
+		if m.Sequence != sequence || m.File == nil {
+			break
+		}
+		return *m.File, r.getParts(ctx, m.blob, target)
+	}
+	const problem = "get the file %s/%d: found no file, expected the sequence that storing the file returned"
+	return File{}, fault.New(fault.Invalid, problem, r.Subject(), sequence)
+}
+
+func (r *Room) getParts(ctx context.Context, blob *v1.Blob, target io.Writer) error {
+	altered := func(what string) error {
+		return fault.New(fault.Corrupt, "get the file %.80q from %s: %s", blob.Name, r.Subject(), what)
+	}
+	var parts, size uint64
+	for _, run := range blob.Parts {
+		parts += uint64(run.Count)
+	}
+	cipher, err := chacha20poly1305.NewX(blob.Key)
+	if err != nil || len(blob.NoncePrefix) != noncePrefixBytes || parts != (max(blob.Size, 1)-1)/partBytes+1 {
+		return altered("its description is malformed")
+	}
+
+	sum := sha256.New()
+	number := uint32(0)
+	for _, run := range blob.Parts {
+		for done := uint32(0); done < run.Count; {
+			deliveries, err := r.fetchRange(ctx, run.FirstSequence+uint64(done), min(run.Count-done, partsPerFetch))
+			if err != nil {
+				return err
+			}
+			if len(deliveries) == 0 {
+				return altered("a part is missing")
+			}
+			for _, delivery := range deliveries {
+				sealed := delivery.GetPart().GetBody()
+				sum.Write(sealed)
+				part, err := cipher.Open(sealed[:0], partNonce(blob, number, uint64(number)+1 == parts), sealed, nil)
+				if err != nil {
+					return altered("a part was altered or replaced")
+				}
+				if _, err := target.Write(part); err != nil {
+					return localError("write the file", err)
+				}
+				size += uint64(len(part))
+				number++
+				done++
+			}
+		}
+	}
+	// Every member has the file's key, so only the hash proves that the parts are the sender's.
+	if size != blob.Size || !bytes.Equal(sum.Sum(nil), blob.Hash) {
+		return altered("its content does not match its hash")
+	}
+	return nil
+}
+
+// fetchRange waits for a node that lags behind the one that has named the file.
+func (r *Room) fetchRange(ctx context.Context, from uint64, count uint32) ([]*v1.Delivery, error) {
+	request := &v1.FetchRangeRequest{Room: names.ByID(r.id), FromSequence: from, CountMax: count}
+	for begun := time.Now(); ; sleep(ctx, laggingPause) {
+		answer, err := v1.NewMessageServiceClient(r.bus.conn).FetchRange(ctx, request)
+		if err != nil || len(answer.Deliveries) > 0 || answer.Head >= from || time.Since(begun) > r.bus.conn.Patience {
+			return answer.GetDeliveries(), err
+		}
+	}
+}

@@ -1,0 +1,101 @@
+package unibus
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
+	"time"
+
+	"unibus/internal/fault"
+)
+
+// Without a limit, a handler that hangs would keep its job for ever.
+const defaultHandlerTimeout = time.Hour
+
+// WorkOption is an option of [Consumer.Run] and [Room.Serve].
+type WorkOption func(*workOptions)
+
+type workOptions struct {
+	parallel   int
+	timeout    time.Duration
+	untilEmpty bool
+	onReady    func()
+}
+
+// Parallel sets the number of handlers that run at the same time. The default is 1.
+func Parallel(handlers int) WorkOption { return func(o *workOptions) { o.parallel = handlers } }
+
+// HandlerTimeout sets the time after which a handler's context ends and its work counts as failed, whether or not it
+// returns. The default is one hour.
+func HandlerTimeout(limit time.Duration) WorkOption {
+	return func(o *workOptions) { o.timeout = limit }
+}
+
+// UntilEmpty ends a worker once no job is due and none of its handlers runs.
+func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true } }
+
+// OnReady calls a function once the consumer exists or the service is subscribed.
+func OnReady(ready func()) WorkOption { return func(o *workOptions) { o.onReady = ready } }
+
+func workOptionsOf(options []WorkOption) (workOptions, error) {
+	o := apply(workOptions{parallel: 1, timeout: defaultHandlerTimeout}, options)
+	if o.onReady == nil {
+		o.onReady = func() {}
+	}
+	if o.parallel < 1 || o.timeout <= 0 {
+		const problem = "Parallel is %d and HandlerTimeout is %v, expected positive values"
+		return o, fault.New(fault.Invalid, problem, o.parallel, o.timeout)
+	}
+	return o, nil
+}
+
+// outcome is the result of a handler. The reason of a failure is safe to show to the nodes.
+type outcome struct {
+	answer []byte
+	reason string
+	isDead bool
+}
+
+// handle runs a handler until it returns, panics or exceeds its timeout. The context of the handler has the values of
+// ctx, but outlasts it, so that a worker that is stopped finishes its work.
+func (b *Bus) handle(
+	ctx context.Context, m *Message, timeout time.Duration, handler func(context.Context, *Message) ([]byte, error),
+) outcome {
+	ctx, unbind := b.conn.Bind(context.WithoutCancel(ctx))
+	defer unbind(nil)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	done := make(chan outcome, 1)
+	go func() {
+		result := outcome{reason: "the handler panicked"}
+		defer func() {
+			if value := recover(); value != nil {
+				slog.Error("unibus: a handler panicked", "message", m.String(), "panic", value, "stack", string(debug.Stack()))
+			}
+			done <- result
+		}()
+
+		answer, err := handler(ctx, m)
+		if dead, ok := errors.AsType[deadLetter](err); ok {
+			result = outcome{reason: cmp.Or(string(dead), "the handler gave up"), isDead: true}
+		} else if err != nil {
+			// The text of the error may quote the message, so only its type leaves this machine.
+			slog.Warn("unibus: a handler failed", "message", m.String(), "error", err)
+			result = outcome{reason: fmt.Sprintf("%T", err)}
+		} else {
+			result = outcome{answer: answer}
+		}
+	}()
+
+	select {
+	case result := <-done:
+		return result
+	case <-ctx.Done():
+		slog.Warn("unibus: a handler was abandoned", "message", m.String(), "cause", context.Cause(ctx))
+		return outcome{reason: fmt.Sprintf("the handler did not finish within %v", timeout)}
+	}
+}

@@ -1,0 +1,190 @@
+package credentials
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	bundleVariable   = "UNIBUS_CREDENTIALS"
+	identityVariable = "UNIBUS_IDENTITY"
+	caVariable       = "UNIBUS_CA"
+	nodesVariable    = "UNIBUS_NODES"
+	trustVariable    = "UNIBUS_TRUST"
+	// The limit stops a source that never ends.
+	bytesMax = 16 << 20
+	// The timeout leaves a person the time to unlock a password manager.
+	commandTimeout = 30 * time.Second
+)
+
+var (
+	variables = []string{bundleVariable, identityVariable, caVariable, nodesVariable, trustVariable}
+	forms     = []string{"", "_FILE", "_COMMAND"}
+)
+
+func isSecret(variable string) bool {
+	return variable == bundleVariable || variable == identityVariable
+}
+
+// hasVariables counts an empty variable for a secret as set: after a failed command substitution, a program must not
+// sign in as the user of the default profile.
+func hasVariables() bool {
+	for _, variable := range variables {
+		for _, form := range forms {
+			if value, isSet := os.LookupEnv(variable + form); value != "" || isSet && isSecret(variable) {
+				return true
+			}
+		}
+	}
+	return systemdCredential("unibus") != ""
+}
+
+func systemdCredential(name string) string {
+	dir := os.Getenv("CREDENTIALS_DIRECTORY")
+	path := filepath.Join(dir, name)
+	if _, err := os.Stat(path); dir == "" || err != nil {
+		return ""
+	}
+	return path
+}
+
+func fromVariables(ctx context.Context) (*Credentials, error) {
+	given := map[string]string{}
+	for _, variable := range variables {
+		text, err := setting(ctx, variable)
+		if err != nil {
+			return nil, err
+		}
+		given[variable] = text
+	}
+
+	var content bundle
+	var err error
+	if path := systemdCredential("unibus"); given[bundleVariable] == "" && path != "" {
+		if given[bundleVariable], err = readSecret(path); err != nil {
+			return nil, err
+		}
+	}
+	if text := given[bundleVariable]; text != "" {
+		if content, err = parseBundle(text); err != nil {
+			return nil, fmt.Errorf("%s: %w", bundleVariable, err)
+		}
+	}
+
+	parts := map[string]*string{identityVariable: &content.Identity, caVariable: &content.CA, trustVariable: &content.Trust}
+	for variable, part := range parts {
+		if given[variable] != "" {
+			*part = given[variable]
+		}
+	}
+	if text := given[nodesVariable]; text != "" {
+		content.Nodes = splitNodes(text)
+	}
+	if content.Identity == "" {
+		return nil, fmt.Errorf("%s and %s are empty or not set", bundleVariable, identityVariable)
+	}
+	return assemble(content, os.Getenv(identityVariable+"_FILE"))
+}
+
+// setting returns the text of a variable from whichever of its forms is set.
+func setting(ctx context.Context, variable string) (string, error) {
+	set := slices.DeleteFunc(slices.Clone(forms), func(form string) bool { return os.Getenv(variable+form) == "" })
+	if len(set) == 0 {
+		return "", nil
+	}
+	name := variable + set[0]
+	if len(set) > 1 {
+		return "", fmt.Errorf("found both %s and %s, expected one", name, variable+set[1])
+	}
+
+	// Paths, commands and addresses appear in errors and process lists, so a misplaced secret stops here.
+	misplaced := fmt.Errorf("%s holds a bundle or an identity, which does not belong there", name)
+	text := os.Getenv(name)
+	var err error
+	switch {
+	case set[0] != "" && holdsSecret(text):
+		return "", misplaced
+	case set[0] == "_COMMAND":
+		text, err = run(ctx, text)
+	case set[0] == "_FILE" && isSecret(variable):
+		text, err = readSecret(text)
+	case set[0] == "_FILE":
+		text, err = readFile(text, 0)
+	}
+
+	switch {
+	case err != nil:
+		return "", fmt.Errorf("%s: %w", name, err)
+	case text == "":
+		return "", fmt.Errorf("%s gives no text", name)
+	case !isSecret(variable) && holdsSecret(text):
+		return "", misplaced
+	}
+	return strings.TrimPrefix(text, byteOrderMark), nil
+}
+
+// readSecret accepts a read-only file of any mode, because Docker and Kubernetes mount secrets as readable for all.
+func readSecret(path string) (string, error) {
+	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && info.Mode()&0o222 != 0 {
+		if file, err := os.OpenFile(path, os.O_WRONLY, 0); err == nil {
+			file.Close()
+			return readFile(path, 0o004)
+		}
+	}
+	return readFile(path, 0)
+}
+
+// readFile reads a text file, and refuses one whose mode has any of the forbidden bits.
+func readFile(path string, forbidden fs.FileMode) (string, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	if info, err := file.Stat(); err == nil && info.Mode()&forbidden != 0 {
+		const problem = "%s: mode %o lets others read the secret keys in it; run: chmod 600 %[1]s"
+		return "", fmt.Errorf(problem, path, info.Mode().Perm())
+	}
+
+	var content boundedText
+	_, err = io.Copy(&content, file)
+	return strings.TrimPrefix(content.text.String(), byteOrderMark), err
+}
+
+type boundedText struct{ text bytes.Buffer }
+
+func (b *boundedText) Write(data []byte) (int, error) {
+	if b.text.Len()+len(data) > bytesMax {
+		return 0, errors.New("the content exceeds the 16 MiB limit")
+	}
+	return b.text.Write(data)
+}
+
+func run(ctx context.Context, line string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+
+	var printed boundedText
+	command := exec.CommandContext(ctx, "/bin/sh", "-c", line)
+	command.Stdout = &printed
+	command.Stderr = os.Stderr
+	command.WaitDelay = time.Second
+	// A command that calls unibusctl would otherwise start itself again.
+	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool {
+		return slices.ContainsFunc(variables, func(name string) bool { return strings.HasPrefix(entry, name+"_COMMAND=") })
+	})
+	if err := command.Run(); err != nil {
+		return "", fmt.Errorf("the command failed: %w", errors.Join(err, ctx.Err()))
+	}
+	return printed.text.String(), nil
+}

@@ -1,0 +1,372 @@
+// Package e2e encrypts, signs and verifies messages, and checks what nodes say about rooms and users. It follows
+// docs/internals/encryption.md and docs/internals/keyrings.md.
+package e2e
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/hex"
+	"fmt"
+	"log/slog"
+	"maps"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"unibus/internal/credentials"
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+const (
+	pageSize = 1000
+	// AttemptsMax limits the repetitions of a step during which the room keeps changing.
+	AttemptsMax = 16
+)
+
+func nowMs() uint64 { return uint64(time.Now().UnixMilli()) }
+
+// Keys holds a device's identity and what the device has verified. It is safe for concurrent use. Room ids are
+// strings of 16 bytes.
+type Keys struct {
+	conn        grpc.ClientConnInterface
+	cluster     signed.Cluster
+	identity    *signed.Identity
+	proof       *v1.ActorProof
+	authorities []*x509.Certificate
+	trust       *Trust
+	pins        *pins
+
+	mu    sync.Mutex
+	rooms map[string]*roomState
+}
+
+type roomState struct {
+	// updating admits one update of the roster at a time.
+	updating chan struct{}
+	// roster agrees with the pins and the trust file. It is nil before the first update and after a contradiction.
+	roster atomic.Pointer[roster]
+}
+
+// New returns the keys of a device. It refuses a cluster that the trust file does not name.
+func New(
+	conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentials.Credentials, trust *Trust,
+) (*Keys, error) {
+	k := &Keys{
+		conn:        conn,
+		cluster:     cluster,
+		identity:    given.Identity,
+		proof:       given.Identity.Proof(cluster),
+		authorities: given.Authorities,
+		trust:       trust,
+		pins:        &pins{memory: map[string][]byte{}},
+		rooms:       map[string]*roomState{},
+	}
+	if given.KeyStore != "" {
+		name := fmt.Sprintf("%x-%x", []byte(cluster), k.identity.Device.DeviceId)
+		k.pins.dir = filepath.Join(given.KeyStore, "go-pins", name)
+	}
+	return k, trust.checkCluster(cluster)
+}
+
+// SignEvent completes a roster event with this device as its actor, and signs it.
+func (k *Keys) SignEvent(ctx context.Context, e *v1.RosterEvent) (*v1.Signed, *v1.ActorProof, error) {
+	own := k.identity.Device
+	devices, err := v1.NewDeviceServiceClient(k.conn).GetDeviceList(ctx, &v1.GetDeviceListRequest{User: own.User})
+	if err != nil {
+		return nil, nil, err
+	}
+	list := &v1.DeviceList{}
+	if err := k.cluster.Verify(devices.DeviceList, list, k.identity.UserKey); err != nil {
+		return nil, nil, deviceLie(own.User, err.Error())
+	}
+	e.ActorUser = own.User
+	e.ActorDevice = own.DeviceId
+	e.ActorListVersion = list.Version
+	return k.cluster.Sign(e, k.identity.Signer), k.proof, nil
+}
+
+func (k *Keys) state(room string) *roomState {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.rooms[room] == nil {
+		k.rooms[room] = &roomState{updating: make(chan struct{}, 1)}
+	}
+	return k.rooms[room]
+}
+
+// roomPin is what a device remembers of a roster. Signatures alone do not suffice: anybody can sign a new roster for
+// a known id, and a roster that ends before a member's removal is validly signed too.
+type roomPin struct {
+	Creation hash
+	Anchors  trail
+	Lineage  lineage
+	Ended    map[hash]bool
+}
+
+func roomRecord(room string) string { return "room-" + hex.EncodeToString([]byte(room)) }
+
+// refresh reads the new events of a roster, compares it with the trust file and the pins, and pins it. seen is an
+// entry that has reached this device in another way, or nil.
+func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (*roster, error) {
+	state := k.state(room)
+	select {
+	case state.updating <- struct{}{}:
+		defer func() { <-state.updating }()
+	case <-ctx.Done():
+		return nil, fault.Ended(ctx)
+	}
+
+	for range AttemptsMax {
+		// The pin is loaded first, so that a newer one from another process is not taken for a sign of a lie.
+		var pin roomPin
+		before, err := k.pins.load(roomRecord(room), &pin)
+		if err != nil {
+			return nil, err
+		}
+		r, err := k.fetchRoster(ctx, room, state.roster.Load(), seen)
+		if err == nil {
+			err = k.compareRoster(ctx, r, &pin)
+		}
+		if err != nil {
+			if fault.Of(err).Code == fault.Corrupt {
+				state.roster.Store(nil)
+			}
+			return nil, err
+		}
+
+		if len(pin.Anchors) > 0 && pin.Anchors.pin().History < r.history {
+			slog.Warn("unibus: the cluster was restored since this device last used the room", "room", r.subject)
+		}
+		maps.Copy(r.ended, pin.Ended)
+		pin = roomPin{r.events[0].hash, pin.Anchors.learn(r.anchor, 0, r.history), r.lineage(), r.ended}
+		if isSaved, err := k.pins.swap(roomRecord(room), before, pin); err != nil {
+			return nil, err
+		} else if isSaved {
+			state.roster.Store(r)
+			return r, nil
+		}
+	}
+	return nil, keepsChanging(room)
+}
+
+func keepsChanging(room string) error {
+	return fault.New(fault.EpochStale, "room %x: its members changed during each of %d attempts", room, AttemptsMax)
+}
+
+func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen *v1.RosterEntry) (*roster, error) {
+	r := newRoster(k.cluster, room)
+	isExtended := false
+	if known != nil {
+		r = known.clone()
+		isExtended = seen != nil && r.apply(seen) == nil
+	}
+
+	for restores := 0; restores < AttemptsMax; {
+		page, err := v1.NewRoomServiceClient(k.conn).ReadRoster(ctx, &v1.ReadRosterRequest{
+			Room:       names.ByID(room),
+			FromHeight: uint64(len(r.events)),
+			FromEpoch:  r.nextBump(),
+			PageSize:   pageSize,
+		})
+		switch {
+		case isExtended && fault.IsGone(err):
+			// The entry has ended this user's access.
+			return r, nil
+		case err != nil:
+			return nil, err
+		case len(r.events) > 0 && page.History != r.history:
+			r = newRoster(k.cluster, room)
+			isExtended = false
+			restores++
+			continue
+		}
+
+		isLast, err := r.take(page)
+		switch {
+		case err != nil:
+			return nil, err
+		case len(r.events) == 0:
+			return nil, fault.New(fault.Corrupt, "roster of room %x: it lacks its creation, so a node lies", room)
+		case isLast:
+			return r, nil
+		}
+	}
+	return nil, keepsChanging(room)
+}
+
+// compareRoster refuses a roster that contradicts the trust file or the pin. It drops the anchors of the pin that a
+// signed notice releases.
+func (k *Keys) compareRoster(ctx context.Context, r *roster, pin *roomPin) error {
+	if err := k.trust.checkRoster(r); err != nil {
+		return err
+	}
+	if pin.Creation != (hash{}) && pin.Creation != r.events[0].hash {
+		const problem = "roster of room %x: its creation differs from the one that this device saw, so a node lies"
+		return fault.New(fault.Corrupt, problem, r.room)
+	}
+
+	holds := func() bool { return len(pin.Anchors) == 0 || r.contains(pin.Anchors.pin().Hash) }
+	if holds() {
+		return nil
+	}
+	notices, err := k.notices(ctx)
+	if err != nil {
+		return err
+	}
+	if pin.Anchors = pin.Anchors.release(notices); holds() {
+		return nil
+	}
+	const problem = "%s: the roster lacks a change that this device has seen, such as a member's removal"
+	return fault.Advise(fault.New(fault.Corrupt, problem, r.subject), restoreRemedy)
+}
+
+const restoreRemedy = "a node lies, or the cluster has lost data; an admin who confirms a restore can sign its " +
+	"notice with `unibusctl cert sign-restore`"
+
+// Protection is the way in which a room's messages are protected.
+type Protection int
+
+// The kinds of protection. Letters stands for an encrypted room without keyrings.
+const (
+	Plaintext Protection = iota
+	Signed
+	Keyrings
+	Letters
+)
+
+// subjectPin is the encrypted or signed room that a subject stands for.
+type subjectPin struct {
+	Room     []byte
+	IsSigned bool
+}
+
+// Resolve checks the room that a node has named for a subject, pins it, and returns its protection. A subject that
+// stood for an encrypted or signed room must keep doing so, or a node could redirect secrets and forge messages.
+func (k *Keys) Resolve(ctx context.Context, subject string, room *v1.Room) (Protection, error) {
+	id := string(room.GetRoomId())
+	policy := room.GetPolicy()
+	r := k.state(id).roster.Load()
+	if policy.GetEncrypt() || policy.GetSign() {
+		var err error
+		if r, err = k.refresh(ctx, id, nil); err != nil {
+			return 0, err
+		}
+		isAsSigned := r.policy.Sign == policy.Sign && r.policy.Persist == policy.Persist &&
+			(r.policy.Encrypt || r.policy.Sign)
+		if r.subject != subject || !isAsSigned {
+			const problem = "%s: a node describes room %x differently than its creator has signed it, so it lies"
+			return 0, fault.New(fault.Corrupt, problem, subject, id)
+		}
+	} else if r != nil && (r.policy.Encrypt || r.policy.Sign) {
+		return 0, redirected(subject, subjectPin{[]byte(id), r.policy.Sign}, id)
+	} else {
+		r = nil
+	}
+
+	if err := k.trust.checkRoom(subject, id, r); err != nil {
+		return 0, err
+	}
+	if err := k.pinSubject(ctx, subject, id, r); err != nil {
+		return 0, err
+	}
+	switch {
+	case r == nil:
+		return Plaintext, nil
+	case r.policy.Sign:
+		return Signed, nil
+	case r.usesKeyrings():
+		return Keyrings, nil
+	}
+	return Letters, nil
+}
+
+func redirected(subject string, pin subjectPin, id string) error {
+	const problem = "%s: this device knows it as the %s room %x, but a node reports room %x without that protection " +
+		"or without the signature of an admin who replaced the room"
+	return fault.New(fault.Corrupt, problem, subject, kindOf(pin.IsSigned), pin.Room, id)
+}
+
+func (k *Keys) pinSubject(ctx context.Context, subject, id string, r *roster) error {
+	// The hash fits into a file name, and keeps subjects apart where the file system ignores case.
+	record := fmt.Sprintf("subject-%x", signed.Sum([]byte(subject)))
+	for range AttemptsMax {
+		var pin subjectPin
+		before, err := k.pins.load(record, &pin)
+		switch {
+		case err != nil:
+			return err
+		case pin.Room == nil && r == nil, string(pin.Room) == id && r != nil:
+			return nil
+		case string(pin.Room) == id:
+			return redirected(subject, pin, id)
+		case pin.Room != nil:
+			isReplaced, err := k.isReplaced(ctx, subject, string(pin.Room), id)
+			if err != nil {
+				return err
+			}
+			// The proof may have shown that a successor which nodes call plaintext was signed as something else.
+			proven := k.state(id).roster.Load()
+			if !isReplaced || r == nil && proven != nil && (proven.policy.Encrypt || proven.policy.Sign) {
+				return redirected(subject, pin, id)
+			}
+		}
+
+		pin = subjectPin{}
+		if r != nil {
+			pin = subjectPin{[]byte(id), r.policy.Sign}
+		}
+		if isSaved, err := k.pins.swap(record, before, pin); isSaved || err != nil {
+			return err
+		}
+	}
+	return keepsChanging(id)
+}
+
+// isReplaced reports whether an admin has signed the removal of a room or has created its successor, or a signed
+// notice says that a restore has lost the room.
+func (k *Keys) isReplaced(ctx context.Context, subject, old, successor string) (bool, error) {
+	// A roster that nodes do not show, or that is not valid, merely proves nothing.
+	prove := func(room string) (*roster, error) {
+		r, err := k.refresh(ctx, room, nil)
+		if err != nil && (fault.IsTransient(err) || ctx.Err() != nil) {
+			return nil, err
+		}
+		return r, nil
+	}
+	if r, err := prove(old); err != nil || r != nil && r.isClosed {
+		return err == nil, err
+	}
+
+	var pin roomPin
+	if _, err := k.pins.load(roomRecord(old), &pin); err != nil {
+		return false, err
+	}
+	// A former member is not shown the removal.
+	if r, err := prove(successor); err != nil || r != nil && r.succeeds(subject, pin.Lineage) {
+		return err == nil, err
+	}
+
+	notices, err := k.notices(ctx)
+	notices = slices.DeleteFunc(notices, func(n *v1.RestoreNotice) bool { return !isInPeriod(n, pin.Lineage.CreatedMs) })
+	return len(pin.Anchors) > 0 && len(pin.Anchors.release(notices)) == 0, err
+}
+
+// NoteChange records a roster event that this device has made itself, so that no node can hide it later.
+func (k *Keys) NoteChange(ctx context.Context, room string, entry *v1.RosterEntry) error {
+	_, err := k.refresh(ctx, room, entry)
+	return err
+}
+
+// NoKeyrings returns the error for an encrypted room whose keys travel only in letters.
+func NoKeyrings(subject string) *fault.Error {
+	const problem = "room %s sends its keys in letters, but the Go SDK supports only encrypted rooms with keyrings"
+	remedy := fmt.Sprintf("an admin of the room can switch it: unibusctl room update %s --keyrings", subject)
+	return fault.Advise(fault.New(fault.Invalid, problem, subject), remedy)
+}

@@ -1,0 +1,455 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	"golang.org/x/crypto/chacha20poly1305"
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/olm"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// A reader's memory stays within these limits, which are those of the Rust SDK.
+const (
+	keyringsMax = 1024
+	sessionsMax = 4096
+	seenMax     = 250_000
+	// fetchAgain is the pause before a keyring that did not open is fetched again.
+	fetchAgain = time.Second
+)
+
+// UnverifiedHeader marks the message of a guest whose user key this device does not know.
+const UnverifiedHeader = "unibus-unverified"
+
+// Entry is a message as a node shows it.
+type Entry struct {
+	Room        string
+	Subject     string
+	Sequence    uint64
+	IsEphemeral bool
+	Message     *v1.StoredMessage
+}
+
+// place puts a message that is not stored after all stored ones.
+func (e Entry) place() uint64 {
+	if e.IsEphemeral {
+		return math.MaxUint64
+	}
+	return e.Sequence
+}
+
+// Opened is the content of a message, or the reason why it cannot be read.
+type Opened struct {
+	Headers    []*v1.Header
+	Body       []byte
+	Unreadable *fault.Error
+}
+
+// Reader opens the messages of one subscription or worker, and remembers them in order to detect replays. It is not
+// safe for concurrent use.
+type Reader struct {
+	keys  *Keys
+	rooms map[string]*readRoom
+
+	keyrings map[hash]*keyring
+	absent   map[hash]time.Time
+	// sessions are named by their id and their device, because any member can put another's id into a ticket.
+	sessions   map[string]*session
+	order      []string
+	seen       int
+	hasDropped bool
+
+	runs runs
+}
+
+type readRoom struct {
+	subject    string
+	protection Protection
+	state      *roomState
+	// The reader has passed all entries from readFrom to readTo.
+	readFrom uint64
+	readTo   uint64
+}
+
+func (room *readRoom) pass(sequence uint64) {
+	if room.readFrom == math.MaxUint64 || sequence != room.readTo && sequence != room.readTo+1 {
+		room.readFrom = sequence
+	}
+	room.readTo = sequence
+}
+
+type session struct {
+	*olm.Inbound
+	terms       *v1.KeyringTerms
+	fingerprint hash
+	seen        map[uint32]sighting
+	// seen is complete from the sequence seenFrom on. An earlier copy of the session may have been dropped.
+	seenFrom uint64
+}
+
+type sighting struct {
+	place      uint64
+	ciphertext [16]byte
+}
+
+// NewReader returns a reader that has seen no message yet.
+func (k *Keys) NewReader() *Reader {
+	return &Reader{
+		keys:     k,
+		rooms:    map[string]*readRoom{},
+		keyrings: map[hash]*keyring{},
+		absent:   map[hash]time.Time{},
+		sessions: map[string]*session{},
+	}
+}
+
+// Expect tells the reader of a room that the caller has just resolved.
+func (r *Reader) Expect(id, subject string, protection Protection) {
+	r.rooms[id] = &readRoom{subject: subject, protection: protection, state: r.keys.state(id), readFrom: math.MaxUint64}
+}
+
+func (r *Reader) room(ctx context.Context, id, subject string) (*readRoom, error) {
+	if r.rooms[id] == nil {
+		// The lookup is by id, because the subject may stand for another room by now.
+		answer, err := v1.NewRoomServiceClient(r.keys.conn).GetRoom(ctx, &v1.GetRoomRequest{Room: names.ByID(id)})
+		if err != nil {
+			return nil, err
+		}
+		protection, err := r.keys.Resolve(ctx, subject, &v1.Room{RoomId: []byte(id), Policy: answer.Room.GetPolicy()})
+		if err != nil {
+			return nil, err
+		}
+		r.Expect(id, subject, protection)
+	}
+	return r.rooms[id], nil
+}
+
+// Note verifies a roster event that has arrived with the messages. Nodes are trusted for unsigned plaintext rooms.
+func (r *Reader) Note(ctx context.Context, id string, sequence uint64, entry *v1.RosterEntry) error {
+	room := r.rooms[id]
+	if room == nil || room.protection == Plaintext {
+		// The event may have turned encryption on, so the next message looks the room up again.
+		e := &v1.RosterEvent{}
+		if signed.Peek(entry.Event, e) != nil || e.Policy.GetEncrypt() {
+			delete(r.rooms, id)
+		}
+		return nil
+	}
+
+	room.pass(sequence)
+	if known := room.state.roster.Load(); known != nil && known.stands(entry, sequence) {
+		return nil
+	}
+	current, err := r.keys.refresh(ctx, id, entry)
+	if err == nil && !current.stands(entry, sequence) {
+		forged := fault.New(fault.Corrupt, "%s: the change of members at sequence %d is forged", room.subject, sequence)
+		forged.Refusal = string(Forged)
+		return forged
+	}
+	return err
+}
+
+// Open verifies and decrypts a message. An error concerns the room or the connection, and not only this message.
+func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
+	// A worker sees no roster events, so a body that looks encrypted is its only sign that the policy has changed.
+	if room := r.rooms[e.Room]; room != nil && room.protection == Plaintext && parseSealed(e.Message.Body) != nil {
+		delete(r.rooms, e.Room)
+	}
+	room, err := r.room(ctx, e.Room, e.Subject)
+	if err != nil {
+		return Opened{}, err
+	}
+
+	opened := Opened{Headers: e.Message.Headers}
+	var refusal Refusal
+	switch {
+	case room.subject != e.Subject:
+		refusal = Misbound
+	case room.protection == Plaintext:
+		opened.Body = e.Message.Body
+	case room.protection == Signed:
+		refusal, err = r.verifySigned(ctx, room, e)
+		if refusal == "" && err == nil {
+			opened = Opened{Headers: opened.Headers[:len(opened.Headers)-1], Body: e.Message.Body}
+		}
+	default:
+		refusal, err = r.unseal(ctx, room, e, &opened)
+	}
+
+	if refusal != "" && opened.Unreadable == nil {
+		opened.Unreadable = r.refuse(e, refusal)
+	}
+	return opened, err
+}
+
+func parseSealed(body []byte) *v1.SealedBody {
+	// The first field has the tag 0x0a and 32 bytes, which spares most plaintext the decoding.
+	sealed := &v1.SealedBody{}
+	if !bytes.HasPrefix(body, []byte{0x0a, 32}) || proto.Unmarshal(body, sealed) != nil {
+		return nil
+	}
+	return sealed
+}
+
+// withRoster runs a check, and repeats it with a fresh roster if a change of members could explain its refusal.
+func (r *Reader) withRoster(
+	ctx context.Context, room *readRoom, e Entry, check func(*roster) Refusal,
+) (Refusal, error) {
+	if known := room.state.roster.Load(); known != nil {
+		if refusal := check(known); refusal != BadCert && refusal != GhostSender && refusal != Forked {
+			return refusal, nil
+		}
+	}
+	current, err := r.keys.refresh(ctx, e.Room, nil)
+	if err != nil {
+		return "", err
+	}
+	return check(current), nil
+}
+
+func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Opened) (refusal Refusal, err error) {
+	defer func() {
+		// An unread message would contradict the later ones that state its place.
+		if refusal == KeyPending || err != nil {
+			room.readFrom = math.MaxUint64
+		}
+	}()
+	sealed := parseSealed(e.Message.Body)
+	if sealed == nil {
+		return NotEncrypted, nil
+	}
+	if !e.IsEphemeral {
+		room.pass(e.Sequence)
+	}
+
+	name := string(sealed.SessionId) + string(e.Message.DeviceId)
+	isGuest := false
+	var body []byte
+	open := func(current *roster) (refusal Refusal) {
+		s := r.sessions[name]
+		if s == nil {
+			return KeyPending
+		}
+		if refusal = s.checkSender(current, e, sealed); refusal == "" {
+			isGuest = current.standingAfter(e.Message.User, current.heightAt(e.place())).role == noRole
+			body, refusal = r.decrypt(s, room, e, sealed)
+		}
+		return refusal
+	}
+
+	refusal, err = r.withRoster(ctx, room, e, open)
+	if refusal == KeyPending && len(sealed.KeyringId) == 0 {
+		opened.Unreadable = r.refuse(e, KeyPending)
+		opened.Unreadable.Message += ", which travels in letters that the Go SDK does not read"
+		opened.Unreadable.Remedy = "upgrade the sender, and run: unibusctl room update " + e.Subject + " --keyrings"
+	} else if refusal == KeyPending {
+		if refusal, err = r.loadSession(ctx, name, e, sealed); refusal == "" && err == nil {
+			refusal, err = r.withRoster(ctx, room, e, open)
+		}
+	}
+	if refusal != "" || err != nil {
+		return refusal, err
+	}
+
+	if isGuest {
+		err = r.markGuest(e.Message.User, r.sessions[name].fingerprint, opened)
+	}
+	opened.Body = body
+	r.forgetOldest()
+	return "", err
+}
+
+func (r *Reader) markGuest(user string, fingerprint hash, opened *Opened) error {
+	known, err := r.keys.knownKey(user)
+	if own := r.keys.identity; user == own.Device.User {
+		known = signed.Sum(own.UserKey)
+	}
+	if known != fingerprint {
+		// The sender must not be able to choose the value.
+		isMark := func(header *v1.Header) bool { return header.Name == UnverifiedHeader }
+		opened.Headers = slices.DeleteFunc(slices.Clone(opened.Headers), isMark)
+		opened.Headers = append(opened.Headers, &v1.Header{Name: UnverifiedHeader, Value: "true"})
+	}
+	return err
+}
+
+// checkSender checks that the session belongs to the device that nodes name, and that its user may publish here.
+func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal {
+	state := r.stateAt(e.place())
+	height := r.heightAt(e.place())
+	member := r.standingAfter(e.Message.User, height)
+	isOwn := string(s.terms.RoomId) == e.Room && s.terms.User == e.Message.User &&
+		bytes.Equal(s.terms.DeviceId, e.Message.DeviceId) && s.terms.Epoch == sealed.Epoch
+	// A guest cannot write in a member's name.
+	mayPublish := member.role == noRole && state.guests ||
+		member.role != noRole && member.fingerprint == s.fingerprint && (member.role >= memberRole || state.guests)
+	madeAt, isKnown := r.heights[signed.HashOf(s.terms.RosterHash)]
+
+	switch {
+	case e.IsEphemeral == r.policy.Persist || r.subject != e.Subject:
+		return Misbound
+	case isOwn && e.IsEphemeral && s.terms.Epoch < state.epoch:
+		return Stale
+	case !isOwn || s.terms.Epoch != state.epoch:
+		return BadCert
+	case !mayPublish:
+		return GhostSender
+	case !isKnown || madeAt > height:
+		return Forked
+	}
+	return ""
+}
+
+func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
+	plaintext, index, err := s.Decrypt(sealed.Ciphertext)
+	if errors.Is(err, olm.ErrEarlier) {
+		return nil, KeyPending
+	} else if err != nil {
+		return nil, Forged
+	}
+	content := &v1.SealedContent{}
+	isBound := proto.Unmarshal(plaintext, content) == nil && string(content.RoomId) == e.Room &&
+		content.User == e.Message.User && bytes.Equal(content.DeviceId, e.Message.DeviceId) &&
+		content.Epoch == sealed.Epoch && signed.HashOf(content.HeadersHash) == hashHeaders(e.Message.Headers)
+
+	stated := content.StoredSequence
+	wasRead := stated >= max(room.readFrom, s.seenFrom) && content.StoredIndex >= s.FirstIndex()
+	sum := signed.Sum(sealed.Ciphertext)
+	now := sighting{e.place(), [16]byte(sum[:])}
+	before, wasSeen := s.seen[index]
+	switch {
+	case !isBound:
+		return nil, Misbound
+	case stated > 0 && (stated >= e.place() || wasRead && s.seen[content.StoredIndex].place != stated):
+		return nil, Forked
+	case e.IsEphemeral && max(nowMs(), content.SealedMs)-min(nowMs(), content.SealedMs) > skewMs:
+		return nil, Stale
+	case wasSeen && before.ciphertext != now.ciphertext:
+		return nil, Rollback
+	case wasSeen && (before.place != now.place || e.IsEphemeral):
+		return nil, Replay
+	case !wasSeen:
+		s.seen[index] = now
+		r.seen++
+	}
+	return bodyOf(content, sealed.Attached)
+}
+
+// bodyOf checks the hash of an attached body, because every member has its key.
+func bodyOf(content *v1.SealedContent, attached []byte) ([]byte, Refusal) {
+	if len(content.AttachedKey) == 0 && len(attached) == 0 {
+		return content.Body, ""
+	}
+	cipher, err := chacha20poly1305.New(content.AttachedKey)
+	if err != nil || signed.Sum(attached) != signed.HashOf(content.AttachedHash) {
+		return nil, Misbound
+	}
+	body, err := cipher.Open(nil, zeroNonce[:], attached, nil)
+	if err != nil {
+		return nil, Misbound
+	}
+	return body, ""
+}
+
+// loadSession takes the key of a message's session from its ticket.
+func (r *Reader) loadSession(ctx context.Context, name string, e Entry, sealed *v1.SealedBody) (Refusal, error) {
+	ring, ticket, refusal, err := r.findTicket(ctx, e.Room, sealed)
+	if refusal != "" || err != nil {
+		return refusal, err
+	}
+	inbound := ring.openTicket(r.keys.cluster, sealed.SessionId, ticket)
+	if inbound == nil || string(ring.terms.RoomId) != e.Room || !bytes.Equal(ring.terms.DeviceId, e.Message.DeviceId) {
+		return BadCert, nil
+	}
+
+	if known := r.sessions[name]; known != nil {
+		if inbound.FirstIndex() < known.FirstIndex() {
+			known.Inbound = inbound
+		}
+		return "", nil
+	}
+	s := &session{Inbound: inbound, terms: ring.terms, fingerprint: ring.fingerprint, seen: map[uint32]sighting{}}
+	if r.hasDropped {
+		s.seenFrom = e.Sequence
+	}
+	r.forgetOldest()
+	r.sessions[name] = s
+	r.order = append(r.order, name)
+	return "", nil
+}
+
+func (r *Reader) forgetOldest() {
+	for len(r.order) > sessionsMax || r.seen > seenMax {
+		r.seen -= len(r.sessions[r.order[0]].seen)
+		delete(r.sessions, r.order[0])
+		r.order = r.order[1:]
+		r.hasDropped = true
+	}
+}
+
+func (r *Reader) findTicket(
+	ctx context.Context, room string, sealed *v1.SealedBody,
+) (ring *keyring, ticket []byte, refusal Refusal, err error) {
+	id := signed.HashOf(sealed.KeyringId)
+	ring = r.keyrings[id]
+	switch {
+	case id == hash{}:
+		return nil, nil, BadCert, nil
+	case ring != nil && len(sealed.Ticket) > 0:
+		return ring, sealed.Ticket, "", nil
+	case time.Since(r.absent[id]) < fetchAgain:
+		return nil, nil, KeyPending, nil
+	}
+
+	request := &v1.GetKeyringRequest{Room: names.ByID(room), KeyringId: id[:]}
+	if len(sealed.Ticket) == 0 {
+		request.SessionId = sealed.SessionId
+	}
+	answer, err := v1.NewKeyringServiceClient(r.keys.conn).GetKeyring(ctx, request)
+	switch {
+	case err != nil:
+		return nil, nil, "", err
+	case ring != nil:
+	case answer.Keyring == nil:
+		refusal = KeyPending
+	case signed.Sum(answer.Keyring.Keyring.GetPayload()) != id:
+		refusal = BadCert
+	default:
+		ring, refusal = r.keys.unlock(answer.Keyring)
+	}
+	if refusal == KeyPending {
+		putBounded(r.absent, id, time.Now())
+	}
+	if refusal != "" {
+		return nil, nil, refusal, nil
+	}
+
+	putBounded(r.keyrings, id, ring)
+	if ticket = sealed.Ticket; len(ticket) == 0 {
+		ticket = answer.Ticket
+	}
+	if len(ticket) == 0 {
+		refusal = KeyPending
+	}
+	return ring, ticket, refusal, nil
+}
+
+// putBounded drops an arbitrary entry of a full map.
+func putBounded[T any](entries map[hash]T, id hash, value T) {
+	for other := range entries {
+		if len(entries) < keyringsMax {
+			break
+		}
+		delete(entries, other)
+	}
+	entries[id] = value
+}

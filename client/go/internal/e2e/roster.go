@@ -1,0 +1,406 @@
+package e2e
+
+import (
+	"bytes"
+	"errors"
+	"maps"
+	"slices"
+	"sort"
+
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// Limits that the nodes enforce too.
+const (
+	membersMax          = 10_000
+	rosterEntryBytesMax = 16 << 10
+	invitationEventsMax = 10_000
+)
+
+const (
+	noRole     = v1.RoomRole_ROOM_ROLE_UNSPECIFIED
+	memberRole = v1.RoomRole_ROOM_ROLE_MEMBER
+	adminRole  = v1.RoomRole_ROOM_ROLE_ADMIN
+)
+
+type hash = signed.Hash
+
+// standing is a user's membership from one roster event on. Without a role, the user is not a member.
+type standing struct {
+	height      int
+	role        v1.RoomRole
+	fingerprint hash
+	// membership is the event that added the user.
+	membership hash
+}
+
+// event is the state of a room after one roster event.
+type event struct {
+	hash     hash
+	sequence uint64
+	// epoch does not count the bumps.
+	epoch  uint64
+	guests bool
+	shares bool
+}
+
+// roster is the history of a room's members, by signed events alone. It applies the rules of the nodes' state
+// machine. A roster that other goroutines can see is never changed; a clone is extended instead.
+type roster struct {
+	cluster signed.Cluster
+	room    string
+
+	subject   string
+	createdMs uint64
+	creator   hash
+	policy    *v1.RoomPolicy
+	keyrings  bool
+	isClosed  bool
+	// anchor is the newest event that does anything other than add a member.
+	anchor hash
+
+	events    []event
+	heights   map[hash]int
+	standings map[string][]standing
+	members   int
+	admins    int
+	// ended holds the memberships whose end this device has seen, here or before a restore.
+	ended map[hash]bool
+
+	// Nobody signs the following fields.
+	bumps             []*v1.EpochBump
+	history           uint64
+	nodeKeepsKeyrings bool
+}
+
+func newRoster(cluster signed.Cluster, room string) *roster {
+	return &roster{
+		cluster:   cluster,
+		room:      room,
+		heights:   map[hash]int{},
+		standings: map[string][]standing{},
+		ended:     map[hash]bool{},
+	}
+}
+
+func (r *roster) clone() *roster {
+	clone := *r
+	clone.events = slices.Clip(r.events)
+	clone.bumps = slices.Clip(r.bumps)
+	clone.heights = maps.Clone(r.heights)
+	clone.standings = maps.Clone(r.standings)
+	clone.ended = maps.Clone(r.ended)
+	return &clone
+}
+
+func (r *roster) head() event { return r.events[len(r.events)-1] }
+
+func (r *roster) epoch() uint64 { return r.head().epoch + uint64(len(r.bumps)) }
+
+func (r *roster) nextBump() uint64 {
+	if len(r.bumps) == 0 {
+		return 0
+	}
+	return r.bumps[len(r.bumps)-1].Epoch + 1
+}
+
+// usesKeyrings needs the word of both sides: a node can deny keyrings, but cannot impose them.
+func (r *roster) usesKeyrings() bool { return r.policy.Encrypt && r.keyrings && r.nodeKeepsKeyrings }
+
+func (r *roster) contains(event hash) bool {
+	_, ok := r.heights[event]
+	return ok
+}
+
+// heightAt returns the height of the newest event before a sequence, or -1.
+func (r *roster) heightAt(sequence uint64) int {
+	return sort.Search(len(r.events), func(i int) bool { return r.events[i].sequence >= sequence }) - 1
+}
+
+// stateAt returns the state in which a message at a sequence was stored, with the bumps added to its epoch.
+func (r *roster) stateAt(sequence uint64) event {
+	var state event
+	if height := r.heightAt(sequence); height >= 0 {
+		state = r.events[height]
+	}
+	state.epoch += uint64(sort.Search(len(r.bumps), func(i int) bool { return r.bumps[i].FromSequence > sequence }))
+	return state
+}
+
+// standingAfter returns a user's standing right after the event at a height.
+func (r *roster) standingAfter(user string, height int) standing {
+	for _, found := range slices.Backward(r.standings[user]) {
+		if found.height <= height {
+			return found
+		}
+	}
+	return standing{}
+}
+
+func (r *roster) current(user string) standing { return r.standingAfter(user, len(r.events)) }
+
+// readers returns the members in order of their names, except those whose removal a restore has lost.
+func (r *roster) readers() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.standings)), func(user string) bool {
+		return r.current(user).role == noRole || r.ended[r.current(user).membership]
+	})
+}
+
+// stands reports whether an entry is part of the roster, at the sequence that it claims.
+func (r *roster) stands(entry *v1.RosterEntry, sequence uint64) bool {
+	height, ok := r.heights[signed.Sum(entry.GetEvent().GetPayload())]
+	return ok && r.events[height].sequence == sequence
+}
+
+// lineage holds the facts by which a device recognises the successor of a room.
+type lineage struct {
+	CreatedMs uint64 `json:"created_ms"`
+	Admins    []hash `json:"admins"`
+}
+
+func (r *roster) lineage() lineage {
+	found := lineage{CreatedMs: r.createdMs}
+	for _, user := range slices.Sorted(maps.Keys(r.standings)) {
+		if member := r.current(user); member.role == adminRole {
+			found.Admins = append(found.Admins, member.fingerprint)
+		}
+	}
+	return found
+}
+
+// succeeds reports whether an admin of an earlier room has created this one under its subject, and later.
+func (r *roster) succeeds(subject string, earlier lineage) bool {
+	return r.subject == subject && r.createdMs > earlier.CreatedMs && slices.Contains(earlier.Admins, r.creator)
+}
+
+// take applies a page, and reports whether it was the last.
+func (r *roster) take(page *v1.ReadRosterResponse) (bool, error) {
+	r.history = page.History
+	r.nodeKeepsKeyrings = page.Keyrings
+	before := len(r.events) + len(r.bumps)
+	for _, entry := range page.Entries {
+		if err := r.apply(entry); err != nil {
+			const problem = "roster of room %x: event %d is not valid, so a node lies: %v"
+			return false, fault.New(fault.Corrupt, problem, r.room, len(r.events), err)
+		}
+	}
+	for _, bump := range page.Bumps {
+		if bump.Epoch >= r.nextBump() {
+			r.bumps = append(r.bumps, bump)
+		}
+	}
+	return page.IsComplete || len(r.events)+len(r.bumps) == before, nil
+}
+
+// apply adds the next event. After an error the roster is unchanged.
+func (r *roster) apply(entry *v1.RosterEntry) error {
+	e := &v1.RosterEvent{}
+	if err := signed.Peek(entry.Event, e); err != nil {
+		return err
+	}
+	device, err := r.cluster.ByDevice(entry.Event, e, entry.Actor, e.ActorUser, e.ActorDevice)
+	switch {
+	case err != nil:
+		return err
+	case proto.Size(entry.Event)+proto.Size(entry.Actor) > rosterEntryBytesMax:
+		return errors.New("it is too large")
+	case string(e.RoomId) != r.room || e.Height != uint64(len(r.events)):
+		return errors.New("it belongs to another room, or to another place in the roster")
+	case len(r.events) == 0:
+		err = checkCreation(e, entry.Actor)
+	case !signed.IsLive(device, e.CreatedMs):
+		return errors.New("its device had expired")
+	default:
+		err = errors.Join(r.checkActor(entry, e), r.checkEffect(e))
+	}
+	if err == nil {
+		r.record(entry, e)
+	}
+	return err
+}
+
+func checkCreation(e *v1.RosterEvent, actor *v1.ActorProof) error {
+	isCreation := e.Op == v1.RosterOp_ROSTER_OP_CREATE && len(e.PreviousHash) == 0 && names.IsSubject(e.Subject)
+	isByCreator := e.SubjectUser == e.ActorUser && signed.HashOf(e.SubjectKeyFingerprint) == signed.Sum(actor.UserKey)
+	if !isCreation || !isByCreator || e.Role != adminRole {
+		return errors.New("it is not a creation by the room's first admin")
+	}
+	return checkPolicy(e.Policy, e.Policy)
+}
+
+func checkPolicy(policy, before *v1.RoomPolicy) error {
+	switch {
+	case policy == nil:
+		return errors.New("it has no policy")
+	case before.Encrypt && !policy.Encrypt, before.Persist != policy.Persist, before.Sign != policy.Sign:
+		return errors.New("it changes a part of the policy that is fixed")
+	case !policy.Persist && proto.Size(policy.Retention) > 0,
+		policy.ShareHistory && !(policy.Encrypt && policy.Persist),
+		policy.Sign && policy.Encrypt:
+		return errors.New("its policy contradicts itself")
+	}
+	return nil
+}
+
+// checkActor checks that an event continues the chain, and that its signer may make it.
+func (r *roster) checkActor(entry *v1.RosterEntry, e *v1.RosterEvent) error {
+	actor := r.current(e.ActorUser)
+	switch {
+	case r.isClosed:
+		return errors.New("it follows the removal of the room")
+	case signed.HashOf(e.PreviousHash) != r.head().hash:
+		return errors.New("it does not follow the event before it")
+	case entry.Sequence <= r.head().sequence:
+		return errors.New("it stands before the event that it follows")
+	case e.Invitation != nil:
+		return r.checkInvitation(entry, e)
+	case actor.role == noRole || actor.fingerprint != signed.Sum(entry.Actor.UserKey):
+		return errors.New("it is not signed with the key of a member")
+	case actor.role != adminRole && e.Op != v1.RosterOp_ROSTER_OP_LEAVE:
+		return errors.New("it is not signed by an admin")
+	}
+	return nil
+}
+
+func (r *roster) checkInvitation(entry *v1.RosterEntry, e *v1.RosterEvent) error {
+	proof := e.Invitation
+	invitation := &v1.RoomInvitation{}
+	if err := signed.Peek(proof.Invitation, invitation); err != nil {
+		return err
+	}
+	device, err := r.cluster.Bundle(proof.Bundle, invitation.ActorUser, proof.UserKey)
+	if err != nil {
+		return err
+	}
+	if err := r.cluster.Verify(proof.Invitation, invitation, device.Ed25519Key); err != nil {
+		return err
+	}
+	if err := r.cluster.Verify(entry.Event, &v1.RosterEvent{}, invitation.InvitationKey); err != nil {
+		return err
+	}
+
+	height, isKnown := r.heights[signed.HashOf(invitation.RosterHash)]
+	inviter := r.current(invitation.ActorUser)
+	switch {
+	case string(invitation.RoomId) != r.room || !isKnown || uint64(height) != invitation.RosterHeight:
+		return errors.New("its invitation is for another room")
+	case e.Op != v1.RosterOp_ROSTER_OP_ADD || e.SubjectUser != invitation.User || e.ActorUser != invitation.User,
+		e.Role != invitation.Role || signed.HashOf(e.SubjectKeyFingerprint) != signed.Sum(entry.Actor.UserKey):
+		return errors.New("an invitation only lets its user add their own key, in its role")
+	case inviter.role != adminRole || inviter.fingerprint != signed.Sum(proof.UserKey):
+		return errors.New("its invitation is not signed by an admin")
+	case e.CreatedMs >= invitation.ExpiresMs || len(r.events)-1-height > invitationEventsMax:
+		return errors.New("its invitation had expired")
+	case r.current(invitation.User).height > height:
+		return errors.New("its invitation was used before")
+	}
+	return nil
+}
+
+// checkEffect checks that the change itself is possible.
+func (r *roster) checkEffect(e *v1.RosterEvent) error {
+	if e.Subject != "" || e.Policy != nil && e.Op != v1.RosterOp_ROSTER_OP_POLICY {
+		return errors.New("it has a field of another operation")
+	}
+	member := r.current(e.SubjectUser)
+	role := roleOf(e)
+	isMember := member.role != noRole &&
+		(len(e.SubjectKeyFingerprint) == 0 || bytes.Equal(e.SubjectKeyFingerprint, member.fingerprint[:]))
+	keepsAdmin := member.role != adminRole || role == adminRole || r.admins > 1
+
+	isPossible := false
+	switch e.Op {
+	case v1.RosterOp_ROSTER_OP_POLICY:
+		if e.SubjectUser == "" {
+			return checkPolicy(e.Policy, r.policy)
+		}
+	case v1.RosterOp_ROSTER_OP_ADD:
+		isPossible = member.role == noRole && role != noRole && names.IsHandle(e.SubjectUser) &&
+			len(e.SubjectKeyFingerprint) == len(hash{}) && r.members < membersMax
+	case v1.RosterOp_ROSTER_OP_REMOVE:
+		isPossible = isMember && keepsAdmin && role == noRole
+	case v1.RosterOp_ROSTER_OP_LEAVE:
+		isPossible = isMember && keepsAdmin && role == noRole && e.SubjectUser == e.ActorUser
+	case v1.RosterOp_ROSTER_OP_ROLE:
+		isPossible = isMember && keepsAdmin && role != noRole
+	case v1.RosterOp_ROSTER_OP_CLOSE:
+		isPossible = e.SubjectUser == "" && role == noRole
+	}
+	if !isPossible {
+		return errors.New("its change is not possible")
+	}
+	return nil
+}
+
+// roleOf treats a role of a later version as none, as the nodes do.
+func roleOf(e *v1.RosterEvent) v1.RoomRole {
+	if e.Role < noRole || e.Role > adminRole {
+		return noRole
+	}
+	return e.Role
+}
+
+func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
+	var next event
+	if len(r.events) > 0 {
+		next = r.head()
+	}
+	next.hash = signed.Sum(entry.Event.Payload)
+	next.sequence = entry.Sequence
+
+	switch e.Op {
+	case v1.RosterOp_ROSTER_OP_CREATE:
+		r.subject = e.Subject
+		r.createdMs = e.CreatedMs
+		r.creator = signed.HashOf(e.SubjectKeyFingerprint)
+	case v1.RosterOp_ROSTER_OP_POLICY, v1.RosterOp_ROSTER_OP_REMOVE, v1.RosterOp_ROSTER_OP_LEAVE:
+		next.epoch++
+	case v1.RosterOp_ROSTER_OP_CLOSE:
+		r.isClosed = true
+	}
+	if e.Policy != nil {
+		r.policy = e.Policy
+		next.shares = e.Policy.ShareHistory
+		if e.Keyrings != nil {
+			r.keyrings = *e.Keyrings
+		}
+		if e.Guests != nil {
+			next.guests = *e.Guests
+		}
+	}
+	if e.SubjectUser != "" {
+		r.recordStanding(e, next.hash)
+	}
+
+	if e.Op != v1.RosterOp_ROSTER_OP_ADD {
+		r.anchor = next.hash
+	}
+	r.heights[next.hash] = len(r.events)
+	r.events = append(r.events, next)
+}
+
+func (r *roster) recordStanding(e *v1.RosterEvent, eventHash hash) {
+	before := r.current(e.SubjectUser)
+	after := standing{len(r.events), roleOf(e), before.fingerprint, before.membership}
+	switch {
+	case before.role == noRole:
+		after.fingerprint = signed.HashOf(e.SubjectKeyFingerprint)
+		after.membership = eventHash
+		r.members++
+	case after.role == noRole:
+		r.ended[before.membership] = true
+		r.members--
+	}
+	if before.role == adminRole {
+		r.admins--
+	}
+	if after.role == adminRole {
+		r.admins++
+	}
+	r.standings[e.SubjectUser] = append(slices.Clip(r.standings[e.SubjectUser]), after)
+}

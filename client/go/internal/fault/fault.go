@@ -1,0 +1,192 @@
+// Package fault defines the error type of the SDK.
+package fault
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// Code is the reason why a call failed. It is a target for errors.Is.
+type Code string
+
+func (c Code) Error() string { return string(c) }
+
+// The codes that the SDK itself raises or acts on.
+const (
+	Invalid          Code = "INVALID"
+	Unauthenticated  Code = "UNAUTHENTICATED"
+	Forbidden        Code = "FORBIDDEN"
+	RoomNotFound     Code = "ROOM_NOT_FOUND"
+	UserNotFound     Code = "USER_NOT_FOUND"
+	DeviceNotFound   Code = "DEVICE_NOT_FOUND"
+	ConsumerNotFound Code = "CONSUMER_NOT_FOUND"
+	AlreadyExists    Code = "ALREADY_EXISTS"
+	SequenceMismatch Code = "SEQUENCE_MISMATCH"
+	EpochStale       Code = "EPOCH_STALE"
+	NotEncrypted     Code = "NOT_ENCRYPTED"
+	OutOfOrder       Code = "OUT_OF_ORDER"
+	UnknownProducer  Code = "UNKNOWN_PRODUCER"
+	IDReused         Code = "ID_REUSED"
+	RoomClosed       Code = "ROOM_CLOSED"
+	VersionSkew      Code = "VERSION_SKEW"
+	OutOfRange       Code = "OUT_OF_RANGE"
+	RateLimited      Code = "RATE_LIMITED"
+	QuotaExceeded    Code = "QUOTA_EXCEEDED"
+	Overloaded       Code = "OVERLOADED"
+	DiskFull         Code = "DISK_FULL"
+	NotLeader        Code = "NOT_LEADER"
+	NoLeader         Code = "NO_LEADER"
+	Draining         Code = "DRAINING"
+	Unreachable      Code = "UNREACHABLE"
+	OutcomeUnknown   Code = "OUTCOME_UNKNOWN"
+	Corrupt          Code = "CORRUPT"
+	Internal         Code = "INTERNAL"
+	Cancelled        Code = "CANCELLED"
+)
+
+// Retry says whether a call may be repeated.
+type Retry string
+
+// The values of Retry.
+const (
+	Never       Retry = "never"
+	Safe        Retry = "safe"
+	AfterRepair Retry = "after_repair"
+	SameID      Retry = "same_id"
+)
+
+// Happened says whether a failed call took effect.
+type Happened string
+
+// The values of Happened.
+const (
+	No      Happened = "none"
+	Unknown Happened = "unknown"
+)
+
+// Error is a failed call.
+type Error struct {
+	Code     Code
+	Message  string
+	Retry    Retry
+	Happened Happened
+	// Remedy says what a person can do about the error.
+	Remedy string
+	// Refusal is the reason why one message cannot be read, such as "KEY_PENDING". It is empty for other errors.
+	Refusal string
+	// RetryAfter is the pause that a node has asked for.
+	RetryAfter time.Duration
+
+	cause error
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s [%s]; %s", e.Message, e.Code, e.Remedy) }
+
+// Is reports whether target is the error's code.
+func (e *Error) Is(target error) bool { return target == error(e.Code) }
+
+// Unwrap returns the error of the context, of gRPC or of the file system that caused this one, if any.
+func (e *Error) Unwrap() error { return e.cause }
+
+const (
+	checkNodes = "check the nodes with `unibusctl status`, then retry"
+	wait       = "wait a moment, then retry"
+)
+
+var advice = map[Code]struct {
+	retry  Retry
+	remedy string
+}{
+	Unauthenticated:  {AfterRepair, "check which identity signs in, and ask an admin whether that user is active"},
+	Forbidden:        {Never, "ask an admin of the room or of the cluster for the permission"},
+	RoomNotFound:     {Never, "check the subject, or ask an admin of the room to add this user"},
+	UserNotFound:     {Never, "check the name, or ask an admin to add the user"},
+	DeviceNotFound:   {Never, "ask an admin for new credentials"},
+	ConsumerNotFound: {Never, "check the name, or create the consumer"},
+	AlreadyExists:    {Never, "use the existing object, or choose another name"},
+	SequenceMismatch: {AfterRepair, "another change was made at the same time; retry"},
+	EpochStale:       {AfterRepair, "the room's members keep changing; retry"},
+	NotEncrypted:     {Never, "the room has become encrypted; look it up again with Bus.Room"},
+	OutOfOrder:       {AfterRepair, "publish the message again"},
+	UnknownProducer:  {AfterRepair, "publish the message again"},
+	IDReused:         {Never, "give different content a different id"},
+	RoomClosed:       {Never, "create the room again, or look up its successor with Bus.Room"},
+	VersionSkew:      {Never, "upgrade the nodes or this SDK, whichever is older"},
+	OutOfRange:       {AfterRepair, "start at a sequence between the room's floor and head"},
+	RateLimited:      {Safe, wait},
+	QuotaExceeded:    {Never, "remove what is no longer needed, or ask an admin to raise the limit"},
+	Overloaded:       {Safe, wait},
+	DiskFull:         {Safe, "free space on the nodes' disks, then retry"},
+	NotLeader:        {Safe, checkNodes},
+	NoLeader:         {Safe, checkNodes},
+	Draining:         {Safe, wait},
+	Unreachable:      {Safe, "check that the nodes are running, and that their addresses are correct"},
+	OutcomeUnknown:   {SameID, checkNodes + " with the same id"},
+	Corrupt:          {Never, "a node is faulty or compromised, or has lost data; tell the cluster's admins"},
+	Internal:         {SameID, checkNodes + " with the same id"},
+	Cancelled:        {Safe, "repeat the call with a context that lasts longer"},
+}
+
+// New returns an error with the usual advice for its code.
+func New(code Code, format string, values ...any) *Error {
+	e := &Error{Code: code, Message: fmt.Sprintf(format, values...), Happened: No}
+	e.Retry = Never
+	e.Remedy = "correct the call as the message says"
+	if known, ok := advice[code]; ok {
+		e.Retry = known.retry
+		e.Remedy = known.remedy
+	}
+	if e.Retry == SameID {
+		e.Happened = Unknown
+	}
+	return e
+}
+
+// Advise sets the remedy of a new error.
+func Advise(e *Error, remedy string) *Error {
+	e.Remedy = remedy
+	return e
+}
+
+// Because sets the cause of a new error.
+func Because(e *Error, cause error) *Error {
+	e.cause = cause
+	return e
+}
+
+// Of returns the Error in err, and wraps any other error as INTERNAL.
+func Of(err error) *Error {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e
+	}
+	return Because(New(Internal, "%v", err), err)
+}
+
+// Uncertain returns a copy of err that says that the call may have taken effect.
+func Uncertain(err error) *Error {
+	e := *Of(err)
+	e.Happened = Unknown
+	if e.Retry == Safe {
+		e.Retry = SameID
+	}
+	return &e
+}
+
+// Ended returns the error for a context that is done.
+func Ended(ctx context.Context) *Error {
+	if e, ok := errors.AsType[*Error](context.Cause(ctx)); ok {
+		return e
+	}
+	return Because(New(Cancelled, "the call was given up: %v", ctx.Err()), ctx.Err())
+}
+
+// IsTransient reports whether the same call may succeed later or at another node.
+func IsTransient(err error) bool {
+	e := Of(err)
+	return e.Code != Cancelled && (e.Retry == Safe || e.Retry == SameID)
+}
+
+// IsGone reports whether err says that a room was removed or can no longer be read.
+func IsGone(err error) bool { return errors.Is(err, RoomNotFound) || errors.Is(err, RoomClosed) }

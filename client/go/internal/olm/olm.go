@@ -1,0 +1,126 @@
+// Package olm is the only user of goolm. It converts between goolm's base64 and the binary forms of the protocol.
+package olm
+
+import (
+	"encoding/base64"
+	"errors"
+
+	"maunium.net/go/mautrix/crypto/goolm/crypto"
+	"maunium.net/go/mautrix/crypto/goolm/message"
+	"maunium.net/go/mautrix/crypto/goolm/session"
+	"maunium.net/go/mautrix/crypto/olm"
+	"maunium.net/go/mautrix/id"
+)
+
+// ErrEarlier means that a session's key opens only later messages.
+var ErrEarlier = olm.ErrUnknownMessageIndex
+
+var text = base64.RawStdEncoding
+
+// contain turns a panic into an error, because goolm parses bytes that any member or node can choose.
+func contain(err *error) {
+	if recover() != nil {
+		*err = errors.New("malformed ciphertext")
+	}
+}
+
+// Seal encrypts the first and only message of a new Olm session. It fails if a key of the reader is of low order.
+func Seal(ownSecret, identityKey, oneTimeKey, plaintext []byte) ([]byte, error) {
+	own, err := crypto.Curve25519GenerateFromPrivate(ownSecret)
+	if err != nil {
+		return nil, err
+	}
+	outbound, err := session.NewOutboundOlmSession(own, identityKey, oneTimeKey)
+	if err != nil {
+		return nil, err
+	}
+	_, sealed, err := outbound.Encrypt(plaintext)
+	if err != nil {
+		return nil, err
+	}
+	return text.AppendDecode(nil, sealed)
+}
+
+// Unwrap opens a pre-key message for which the reader's key was both the identity key and the one-time key. It also
+// returns that public key.
+func Unwrap(secret, wrap []byte) (plaintext, readerKey []byte, err error) {
+	defer contain(&err)
+	own, err := crypto.Curve25519GenerateFromPrivate(secret)
+	if err != nil {
+		return nil, nil, err
+	}
+	find := func(key crypto.Curve25519PublicKey) *crypto.OneTimeKey {
+		if !key.Equal(own.PublicKey) {
+			return nil
+		}
+		return &crypto.OneTimeKey{Key: own}
+	}
+
+	encoded := text.AppendEncode(nil, wrap)
+	inbound, err := session.NewInboundOlmSession(nil, encoded, find, own)
+	if err != nil {
+		return nil, nil, err
+	}
+	plaintext, err = inbound.Decrypt(string(encoded), id.OlmMsgTypePreKey)
+	return plaintext, own.PublicKey, err
+}
+
+// Outbound is a Megolm session that encrypts.
+type Outbound struct {
+	session *session.MegolmOutboundSession
+	// ID is the session's public key.
+	ID []byte
+	// Key decrypts all messages of the session.
+	Key []byte
+}
+
+// NewOutbound starts a session.
+func NewOutbound() (*Outbound, error) {
+	outbound, err := session.NewMegolmOutboundSession()
+	if err != nil {
+		return nil, err
+	}
+	sessionID, idErr := text.DecodeString(string(outbound.ID()))
+	key, keyErr := text.DecodeString(outbound.Key())
+	return &Outbound{outbound, sessionID, key}, errors.Join(idErr, keyErr)
+}
+
+// Index returns the index of the next message.
+func (o *Outbound) Index() uint32 { return uint32(o.session.MessageIndex()) }
+
+// Encrypt encrypts the next message.
+func (o *Outbound) Encrypt(plaintext []byte) ([]byte, error) {
+	sealed, err := o.session.Encrypt(plaintext)
+	if err != nil {
+		return nil, err
+	}
+	return text.AppendDecode(nil, sealed)
+}
+
+// Inbound is a Megolm session that decrypts.
+type Inbound struct{ session *session.MegolmInboundSession }
+
+// NewInbound verifies and loads a session's key.
+func NewInbound(key []byte) (_ *Inbound, err error) {
+	defer contain(&err)
+	inbound, err := session.NewMegolmInboundSession(text.AppendEncode(nil, key))
+	return &Inbound{inbound}, err
+}
+
+// ID returns the session's public key.
+func (i *Inbound) ID() []byte { return i.session.SigningKey }
+
+// FirstIndex returns the index of the first message that the key opens.
+func (i *Inbound) FirstIndex() uint32 { return i.session.FirstKnownIndex() }
+
+// Decrypt verifies and decrypts a message, and returns its index.
+func (i *Inbound) Decrypt(ciphertext []byte) (_ []byte, _ uint32, err error) {
+	defer contain(&err)
+	// goolm lets the index wrap around, which vodozemac does not.
+	var parsed message.GroupMessage
+	if parsed.Decode(ciphertext) == nil && parsed.HasMessageIndex && parsed.MessageIndex < i.FirstIndex() {
+		return nil, 0, ErrEarlier
+	}
+	plaintext, index, err := i.session.Decrypt(text.AppendEncode(nil, ciphertext))
+	return plaintext, uint32(index), err
+}

@@ -1,0 +1,187 @@
+// Package publish numbers, batches and resends the messages of one room, by the rules at the top of message.proto.
+package publish
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"unibus/internal/e2e"
+	"unibus/internal/fault"
+	"unibus/internal/signed"
+	"unibus/internal/transport"
+	v1 "unibus/v1"
+)
+
+// A publisher takes no further message while this much is unanswered.
+const (
+	pendingMax      = 4096
+	pendingBytesMax = 8 << 20
+)
+
+// Message is a message on its way to a room. Its result is set when Done is closed.
+type Message struct {
+	Headers []*v1.Header
+	Body    []byte
+	ID      *v1.MessageId
+	TTL     time.Duration
+	// IsPart marks a part of a file, which is encrypted with the file's key already.
+	IsPart bool
+
+	Done        chan struct{}
+	Err         error
+	Sequence    uint64
+	TimeMs      uint64
+	IsDuplicate bool
+
+	size int
+	// wire is the encrypted or signed form, and index its place in the writer's session.
+	wire  *v1.OutgoingMessage
+	index uint32
+	seals int
+	// isInDoubt is set once an attempt has ended without an answer.
+	isInDoubt bool
+}
+
+// Publisher stores messages in the order in which they are enqueued. Its goroutine runs only while it has work.
+type Publisher struct {
+	conn *transport.Conn
+	wake chan struct{}
+	// sender belongs to the goroutine.
+	sender sender
+
+	mu           sync.Mutex
+	queue        []*Message
+	pending      int
+	pendingBytes int
+	// progress is closed when a message is answered. It is nil while nobody waits for that.
+	progress  chan struct{}
+	isRunning bool
+	isClosed  bool
+	producer  []byte
+}
+
+// New returns a publisher for a room whose protection was verified. Nothing is sent yet.
+func New(conn *transport.Conn, keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *Publisher {
+	p := &Publisher{conn: conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
+	p.sender = sender{Publisher: p, keys: keys, room: room, leader: room.Leader, number: 1}
+	p.sender.isEncrypted = protection == e2e.Keyrings
+	if protection == e2e.Signed {
+		p.sender.signer = keys.NewSigner(string(room.RoomId))
+	}
+	return p
+}
+
+// Producer returns the id under which the next messages are published.
+func (p *Publisher) Producer() []byte {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.producer
+}
+
+// Closed returns the error of a call after the bus was closed.
+func Closed() *fault.Error {
+	return fault.Advise(fault.New(fault.Invalid, "the bus is closed"), "call Connect again")
+}
+
+// await waits for the next answer. The caller holds the lock.
+func (p *Publisher) await(ctx context.Context) {
+	if p.progress == nil {
+		p.progress = make(chan struct{})
+	}
+	progress := p.progress
+	p.mu.Unlock()
+	defer p.mu.Lock()
+	select {
+	case <-progress:
+	case <-ctx.Done():
+	}
+}
+
+// Enqueue takes a message, and waits only while too many are unanswered. After an error it was not taken.
+func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
+	m.Done = make(chan struct{})
+	m.size = len(m.Body) + len(m.ID.GetText())
+	for _, header := range m.Headers {
+		m.size += len(header.Name) + len(header.Value)
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for ctx.Err() == nil && !p.isClosed && (p.pending >= pendingMax || p.pendingBytes >= pendingBytesMax) {
+		p.await(ctx)
+	}
+	if p.isClosed {
+		return Closed()
+	}
+	if ctx.Err() != nil {
+		return fault.Ended(ctx)
+	}
+
+	p.queue = append(p.queue, m)
+	p.pending++
+	p.pendingBytes += m.size
+	if !p.isRunning {
+		p.isRunning = true
+		go p.sender.run()
+	}
+	select {
+	case p.wake <- struct{}{}:
+	default:
+	}
+	return nil
+}
+
+// Refuse makes the publisher take no further messages.
+func (p *Publisher) Refuse() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.isClosed = true
+}
+
+// Drain waits until all messages are answered or the context ends, and returns the number of unanswered ones.
+func (p *Publisher) Drain(ctx context.Context) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for p.pending > 0 && ctx.Err() == nil {
+		p.await(ctx)
+	}
+	return p.pending
+}
+
+func (p *Publisher) finish(m *Message, err error) {
+	m.Err = err
+	if err != nil && m.isInDoubt {
+		m.Err = fault.Uncertain(err)
+	}
+	m.Body = nil
+	m.wire = nil
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	close(m.Done)
+	p.pending--
+	p.pendingBytes -= m.size
+	if p.progress != nil {
+		close(p.progress)
+		p.progress = nil
+	}
+}
+
+// take empties the queue.
+func (p *Publisher) take() []*Message {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	taken := p.queue
+	p.queue = nil
+	return slices.Clip(taken)
+}
+
+// rest lets the goroutine end, unless a message has arrived.
+func (p *Publisher) rest() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.isRunning = len(p.queue) > 0
+	return !p.isRunning
+}

@@ -1,0 +1,416 @@
+package publish
+
+import (
+	"errors"
+	"io"
+	"slices"
+	"time"
+
+	"unibus/internal/e2e"
+	"unibus/internal/fault"
+	"unibus/internal/signed"
+	"unibus/internal/transport"
+	v1 "unibus/v1"
+)
+
+const (
+	producerBytes = 8
+	// The nodes remember the answers to this many messages of a producer.
+	flightMax        = 1024
+	requestsMax      = 16
+	batchMax         = 256
+	batchBytesTarget = 256 << 10
+	// The nodes remember a producer for this time after its last message, beyond the time for retries.
+	producerKept = time.Hour
+	idleTimeout  = 10 * time.Second
+)
+
+// sender is the state of a publisher's goroutine. A message moves from waiting to flight, and from there to its
+// result, or through stale back to waiting.
+type sender struct {
+	*Publisher
+	keys        *e2e.Keys
+	room        *v1.Room
+	isEncrypted bool
+	writer      *e2e.Writer
+	signer      *e2e.Signer
+
+	waiting []*Message
+	// flight holds the numbered messages without a final answer. The first has the producer number `number`.
+	flight []*Message
+	number uint64
+	// stale holds messages that must be encrypted again once all in flight are answered.
+	stale    []*Message
+	openedMs uint64
+
+	leader     uint64
+	backoff    transport.Backoff
+	progressAt time.Time
+}
+
+// exchange is the state of one stream.
+type exchange struct {
+	*transport.Stream
+	answers chan *v1.PublishResponse
+	// err is set before answers is closed.
+	err error
+	// requests holds the number of messages in each unanswered request. Together they are the first `sent` in flight.
+	requests []int
+	sent     int
+	tag      uint64
+	unguard  func()
+}
+
+func (s *sender) run() {
+	life := s.conn.Life()
+	for !s.rest() {
+		s.progressAt = time.Now()
+		for {
+			err := s.stream()
+			if err == nil {
+				break
+			}
+			if s.mayRetry(err) {
+				if err = s.backoff.Pause(life, err); err == nil {
+					continue
+				}
+			}
+			s.failAll(err)
+			break
+		}
+	}
+}
+
+func (s *sender) mayRetry(err error) bool {
+	isMisnumbered := errors.Is(err, fault.OutOfOrder) || errors.Is(err, fault.UnknownProducer)
+	return (isMisnumbered || s.backoff.Allows(err)) && time.Since(s.progressAt) < s.conn.Patience
+}
+
+// failAll ends all messages, so that none is stored behind one that was given up.
+func (s *sender) failAll(err error) {
+	certain := *fault.Of(err)
+	certain.Happened = fault.No
+	if certain.Retry == fault.SameID {
+		certain = *fault.New(fault.Unreachable, "%s", certain.Message)
+	}
+	for _, m := range slices.Concat(s.stale, s.flight, s.waiting, s.take()) {
+		if m.isInDoubt {
+			s.finish(m, fault.New(fault.OutcomeUnknown, "publish to %s: %s", s.room.Subject, certain.Message))
+		} else {
+			s.finish(m, &certain)
+		}
+	}
+	if len(s.flight) > 0 && s.room.Policy.Persist {
+		s.newProducer()
+	}
+	s.stale = nil
+	s.flight = nil
+	s.waiting = nil
+	s.writer = nil
+	s.backoff = transport.Backoff{}
+}
+
+func (s *sender) newProducer() {
+	s.number = 1
+	s.openedMs = 0
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.producer = signed.Random(producerBytes)
+}
+
+// stream works over one stream until that fails or the publisher is idle.
+func (s *sender) stream() (err error) {
+	opened, err := s.conn.Open(s.conn.Life(), v1.MessageService_PublishStream_FullMethodName, s.leader)
+	if err != nil {
+		return err
+	}
+	x := &exchange{Stream: opened, answers: make(chan *v1.PublishResponse, requestsMax), unguard: func() {}}
+	go x.receive()
+	defer func() {
+		x.unguard()
+		x.Close()
+		s.abandon(x.sent, err)
+	}()
+
+	idle := time.NewTimer(idleTimeout)
+	defer idle.Stop()
+	for {
+		// Publishing at the leader is fastest. The next message opens a stream to it.
+		if s.isEmpty() && x.tag > 0 && x.IsAvoidable(s.leader) {
+			return nil
+		}
+		if err := s.fill(x); err != nil {
+			return err
+		}
+
+		idle.Reset(idleTimeout)
+		select {
+		case <-s.wake:
+		case <-idle.C:
+			if len(s.flight) == 0 {
+				return nil
+			}
+		case answer, isOpen := <-x.answers:
+			if !isOpen && len(s.flight) == 0 {
+				return nil
+			}
+			if isOpen {
+				err = s.settle(x, answer)
+			} else {
+				err = x.err
+			}
+			if err != nil {
+				x.Note(err)
+				return err
+			}
+		}
+	}
+}
+
+func (s *sender) isEmpty() bool { return len(s.waiting)+len(s.flight)+len(s.stale) == 0 }
+
+func (x *exchange) receive() {
+	defer close(x.answers)
+	for {
+		answer := &v1.PublishResponse{}
+		if x.err = x.Receive(answer); x.err == io.EOF {
+			x.err = fault.New(fault.OutcomeUnknown, "the node has ended the stream")
+		}
+		if x.err != nil {
+			return
+		}
+		// An answer without a tag only reports progress.
+		if answer.Request == 0 {
+			continue
+		}
+		select {
+		case x.answers <- answer:
+		default:
+			x.err = fault.New(fault.OutcomeUnknown, "the node has sent more answers than requests")
+			return
+		}
+	}
+}
+
+// abandon notes that the first messages in flight were sent on a stream that has ended.
+func (s *sender) abandon(sent int, err error) {
+	for _, m := range s.flight[:sent] {
+		m.isInDoubt = true
+	}
+	// An ephemeral room recognises no repetition, so its messages are sent at most once.
+	if !s.room.Policy.Persist && sent > 0 {
+		for _, m := range s.advance(sent) {
+			s.finish(m, fault.New(fault.OutcomeUnknown, "publish to %s: %s", s.room.Subject, fault.Of(err).Message))
+		}
+	}
+}
+
+func (s *sender) advance(count int) []*Message {
+	answered := s.flight[:count]
+	s.flight = s.flight[count:]
+	s.number += uint64(count)
+	return answered
+}
+
+// fill sends requests until the window is full or no message is left.
+func (s *sender) fill(x *exchange) error {
+	// With one request at a time, a failure that an ephemeral room reports leaves no other message in doubt.
+	for len(x.requests) < requestsMax && (s.room.Policy.Persist || len(x.requests) == 0) {
+		if x.sent == len(s.flight) {
+			if err := s.admit(); err != nil || x.sent == len(s.flight) {
+				return err
+			}
+		}
+		token, err := x.NewToken()
+		if err != nil {
+			return err
+		}
+		if s.openedMs == 0 {
+			s.openedMs = s.conn.NowMs()
+		}
+
+		batch := s.flight[x.sent:]
+		batch = batch[:batchLength(batch)]
+		x.tag++
+		request := &v1.PublishRequest{
+			Request:     x.tag,
+			RoomId:      s.room.RoomId,
+			ProducerId:  s.Producer(),
+			OpenedMs:    s.openedMs,
+			FirstNumber: s.number + uint64(x.sent),
+			KeptMs:      uint64(min(producerKept+s.conn.Patience, 24*time.Hour).Milliseconds()),
+			Token:       token,
+			TtlMs:       uint64(batch[0].TTL.Milliseconds()),
+		}
+		for _, m := range batch {
+			request.Messages = append(request.Messages, m.wire)
+		}
+		if len(x.requests) == 0 {
+			x.unguard = x.Guard()
+		}
+		x.requests = append(x.requests, len(batch))
+		x.sent += len(batch)
+		x.Send(request)
+	}
+	return nil
+}
+
+// batchLength returns how many of the first messages share a request.
+func batchLength(messages []*Message) int {
+	bytes := 0
+	for i, m := range messages {
+		if i == batchMax || bytes >= batchBytesTarget || m.TTL != messages[0].TTL {
+			return i
+		}
+		bytes += m.size
+	}
+	return len(messages)
+}
+
+// admit encrypts or signs the next batch, and puts it in flight.
+func (s *sender) admit() error {
+	if len(s.flight) == 0 {
+		if s.isEmpty() {
+			s.progressAt = time.Now()
+		}
+		s.waiting = append(s.stale, s.waiting...)
+		s.stale = nil
+	}
+	s.waiting = append(s.waiting, s.take()...)
+	if len(s.waiting) == 0 || len(s.stale) > 0 {
+		return nil
+	}
+
+	if s.isEncrypted && (s.writer == nil || !s.writer.IsCurrent()) {
+		// Messages under the old keyring may still be rejected, and later ones must not overtake them.
+		if len(s.flight) > 0 {
+			return nil
+		}
+		writer, err := s.keys.NewWriter(s.conn.Life(), string(s.room.RoomId))
+		if err != nil {
+			return err
+		}
+		s.writer = writer
+	}
+
+	count := batchLength(s.waiting)
+	if len(s.flight)+count > flightMax {
+		return nil
+	}
+	for _, m := range s.waiting[:count] {
+		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart}
+		var err error
+		switch {
+		case m.IsPart:
+		case s.isEncrypted:
+			m.seals++
+			m.wire.Body, m.index, err = s.writer.Seal(m.Headers, m.Body)
+		case s.signer != nil:
+			m.wire.Headers = s.signer.Sign(m.Headers, m.Body)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	s.flight = append(s.flight, s.waiting[:count]...)
+	s.waiting = s.waiting[count:]
+	return nil
+}
+
+// settle applies the answer to the oldest request. After an error, the rest is sent again on another stream.
+func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
+	if len(x.requests) == 0 || answer.Request != x.tag-uint64(len(x.requests))+1 {
+		return fault.New(fault.OutcomeUnknown, "the node has answered another request than the oldest")
+	}
+	left := x.requests[0]
+	x.requests = x.requests[1:]
+	if x.unguard(); len(x.requests) > 0 {
+		x.unguard = x.Guard()
+	}
+	if answer.Leader != 0 {
+		s.leader = answer.Leader
+	}
+
+	if failure := answer.Failure; failure != nil {
+		err := transport.Failure(failure.Code, failure.Message, failure.Outcome)
+		err.RetryAfter = time.Duration(failure.RetryAfterMs) * time.Millisecond
+		if err.Code == fault.EpochStale {
+			x.sent -= left
+			s.reject(s.advance(left), err)
+			return nil
+		}
+		if err.Happened == fault.No && len(x.requests) == 0 {
+			x.sent = 0
+		}
+		return err
+	}
+
+	for _, outcome := range answer.Outcomes {
+		count := int(outcome.Count)
+		if outcome.FirstNumber != s.number || count > left || outcome.Outcome == nil {
+			break
+		}
+		if reject := outcome.GetReject(); reject != nil {
+			err := transport.Failure(reject.Code, reject.Message, "")
+			if err.Code == fault.OutOfOrder || err.Code == fault.UnknownProducer {
+				s.renumber(x, answer, reject)
+				return err
+			}
+			s.reject(s.advance(count), err)
+		} else {
+			s.accept(s.advance(count), outcome, answer.TimeMs)
+		}
+		left -= count
+		x.sent -= count
+		s.progressAt = time.Now()
+		s.backoff = transport.Backoff{}
+	}
+	if left > 0 {
+		return fault.New(fault.OutcomeUnknown, "the node's answer does not cover the request")
+	}
+	return nil
+}
+
+// renumber moves the messages in flight to a new producer if the nodes have forgotten this one or lost its newest
+// messages in a restore. Only a stream's first answer proves that, since a later request may have overtaken another.
+func (s *sender) renumber(x *exchange, answer *v1.PublishResponse, reject *v1.Reject) {
+	isLost := fault.Code(reject.Code) == fault.UnknownProducer || reject.Expected < s.number
+	if answer.Request != 1 || !isLost {
+		return
+	}
+	if answer.TimeMs > 0 {
+		s.conn.SetClock(answer.TimeMs)
+	}
+	s.newProducer()
+	x.sent = 0
+}
+
+func (s *sender) reject(messages []*Message, err *fault.Error) {
+	for _, m := range messages {
+		// The nodes record each answer, so a rejection also settles the earlier attempts.
+		m.isInDoubt = m.isInDoubt && fault.IsGone(err)
+		if err.Code == fault.EpochStale && s.isEncrypted && m.seals < e2e.AttemptsMax {
+			s.stale = append(s.stale, m)
+			s.writer = nil
+		} else {
+			s.finish(m, err)
+		}
+	}
+}
+
+func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, timeMs uint64) {
+	first := max(outcome.GetStored().GetFirstSequence(), outcome.GetDuplicate().GetFirstSequence())
+	for i, m := range messages {
+		if first > 0 {
+			m.Sequence = first + uint64(i)
+		}
+		m.TimeMs = timeMs
+		// Without an id, a duplicate is merely this publisher's own repetition.
+		m.IsDuplicate = outcome.GetDuplicate() != nil && m.ID != nil
+		// Later readers do not see a message whose time to live is over, so no other message may refer to it.
+		if s.writer != nil && outcome.GetStored() != nil && m.TTL == 0 && !m.IsPart {
+			s.writer.NoteStored(m.index, m.Sequence)
+		}
+		s.finish(m, nil)
+	}
+}

@@ -1,0 +1,267 @@
+// Package transport reaches a cluster: it signs in, renews the token, and moves calls away from nodes that fail.
+package transport
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+
+	"unibus/internal/credentials"
+	"unibus/internal/fault"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+const (
+	pauseMin = 20 * time.Millisecond
+	// An election takes about half a second, so a longer pause would waste the time after it.
+	pauseMax = 500 * time.Millisecond
+	// A node that has failed is not preferred as a leader for this time.
+	avoidFor = 5 * time.Second
+	// A token that is refused more often in a row has not merely expired.
+	signInsMax = 2
+)
+
+// Conn is a grpc.ClientConnInterface to a whole cluster.
+type Conn struct {
+	// Patience is the time for which a call is retried.
+	Patience time.Duration
+
+	identity *signed.Identity
+	tls      *tls.Config
+	dial     []grpc.DialOption
+	life     context.Context
+	end      context.CancelCauseFunc
+	// signingIn admits one sign-in at a time.
+	signingIn chan struct{}
+	token     atomic.Pointer[token]
+	// clockMs is the nodes' time at epoch.
+	clockMs atomic.Int64
+
+	mu      sync.Mutex
+	cluster signed.Cluster
+	nodes   []*node
+	byID    map[uint64]*node
+}
+
+// Dial signs in at one of the nodes.
+func Dial(
+	ctx context.Context, given *credentials.Credentials, patience time.Duration, dial ...grpc.DialOption,
+) (*Conn, error) {
+	roots := x509.NewCertPool()
+	for _, authority := range given.Authorities {
+		roots.AddCert(authority)
+	}
+	c := &Conn{
+		Patience:  patience,
+		identity:  given.Identity,
+		tls:       &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13},
+		dial:      dial,
+		signingIn: make(chan struct{}, 1),
+		byID:      map[uint64]*node{},
+	}
+	c.life, c.end = context.WithCancelCause(context.Background())
+	for _, address := range given.Nodes {
+		c.add(0, address)
+	}
+
+	err := error(fault.New(fault.Invalid, "connect: found no usable address, expected host:port"))
+	if len(c.nodes) > 0 {
+		err = c.retry(ctx, func() error {
+			_, err := c.authorize(ctx, c.pick(0))
+			return err
+		})
+	}
+	if err != nil {
+		c.Close(err)
+		return nil, err
+	}
+	return c, nil
+}
+
+// Close ends all calls with an error.
+func (c *Conn) Close(why error) {
+	c.end(why)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range c.nodes {
+		n.channel.Close()
+	}
+}
+
+// Life returns a context that ends when the connection is closed.
+func (c *Conn) Life() context.Context { return c.life }
+
+// Bind returns a context that also ends when the connection is closed.
+func (c *Conn) Bind(ctx context.Context) (context.Context, context.CancelCauseFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	if c.life.Err() != nil {
+		cancel(context.Cause(c.life))
+	}
+	stop := context.AfterFunc(c.life, func() { cancel(context.Cause(c.life)) })
+	return ctx, func(cause error) {
+		stop()
+		cancel(cause)
+	}
+}
+
+// Cluster returns the id of the cluster.
+func (c *Conn) Cluster() signed.Cluster {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.cluster
+}
+
+// NowMs returns the time by the nodes' clocks, in milliseconds since the Unix epoch.
+func (c *Conn) NowMs() uint64 { return uint64(c.clockMs.Load() + time.Since(epoch).Milliseconds()) }
+
+// SetClock records a time that a node has just reported.
+func (c *Conn) SetClock(nowMs uint64) {
+	c.clockMs.Store(int64(nowMs) - time.Since(epoch).Milliseconds())
+}
+
+// add makes an address known. gRPC connects to it with the first call.
+func (c *Conn) add(id uint64, address string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	at := slices.IndexFunc(c.nodes, func(n *node) bool { return n.address == address })
+	if at < 0 {
+		n, err := newNode(address, c.tls, c.dial)
+		if err != nil {
+			return
+		}
+		at = len(c.nodes)
+		c.nodes = append(c.nodes, n)
+	}
+	if id != 0 {
+		c.byID[id] = c.nodes[at]
+	}
+}
+
+// pick returns the preferred node unless it has just failed, and otherwise the node whose last failure is oldest.
+func (c *Conn) pick(preferred uint64) *node {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if n := c.byID[preferred]; n != nil {
+		if failed := time.Duration(n.failed.Load()); failed == 0 || time.Since(epoch)-failed > avoidFor {
+			return n
+		}
+	}
+	return slices.MinFunc(c.nodes, func(a, b *node) int { return cmp.Compare(a.failed.Load(), b.failed.Load()) })
+}
+
+// Backoff paces the attempts of one call or stream. Its zero value is the state after a success.
+type Backoff struct {
+	failures int
+	signIns  int
+}
+
+// Allows reports whether another attempt may cure an error.
+func (b *Backoff) Allows(err error) bool {
+	if fault.Of(err).Code == fault.Unauthenticated {
+		b.signIns++
+		return b.signIns <= signInsMax
+	}
+	return fault.IsTransient(err)
+}
+
+// Pause waits before the next attempt, and returns an error if the context ends first.
+func (b *Backoff) Pause(ctx context.Context, after error) error {
+	ceiling := min(pauseMax, pauseMin<<min(b.failures, 8))
+	b.failures++
+	select {
+	case <-time.After(max(ceiling/2+rand.N(ceiling/2), fault.Of(after).RetryAfter)):
+		return nil
+	case <-ctx.Done():
+		return fault.Ended(ctx)
+	}
+}
+
+func (c *Conn) retry(ctx context.Context, attempt func() error) error {
+	deadline := time.Now().Add(c.Patience)
+	var backoff Backoff
+	mayHaveHappened := false
+	for {
+		err := attempt()
+		if err == nil {
+			return nil
+		}
+		mayHaveHappened = mayHaveHappened || fault.Of(err).Happened == fault.Unknown
+		if backoff.Allows(err) && time.Now().Before(deadline) {
+			if err = backoff.Pause(ctx, err); err == nil {
+				continue
+			}
+		}
+		if mayHaveHappened {
+			return fault.Uncertain(err)
+		}
+		return err
+	}
+}
+
+// Invoke makes a unary call, and repeats it at other nodes while it fails for a transient reason.
+func (c *Conn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	ctx, cancel := c.Bind(ctx)
+	defer cancel(nil)
+	return c.retry(ctx, func() error {
+		n := c.pick(0)
+		held, err := c.authorize(ctx, n)
+		if err != nil {
+			return err
+		}
+		err = n.call(held.attach(ctx), method, request, response, options...)
+		c.noteRefusal(held, err)
+		return err
+	})
+}
+
+// call makes one attempt.
+func (n *node) call(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	if ctx.Err() != nil {
+		return fault.Ended(ctx)
+	}
+	limit := silenceMax
+	switch request := request.(type) {
+	case interface{ GetWaitMs() uint64 }:
+		limit += time.Duration(request.GetWaitMs()) * time.Millisecond
+	case *v1.ReadMailboxRequest:
+		limit += time.Duration(request.WaitMs) * time.Millisecond
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer n.guard(limit, cancel)()
+
+	var reached peer.Peer
+	options = append(slices.Clip(options), grpc.Peer(&reached))
+	if err := n.channel.Invoke(ctx, method, request, response, options...); err != nil {
+		return n.translate(ctx, err, reached.Addr != nil)
+	}
+	return nil
+}
+
+// NewStream opens a plain stream at one node. It is not moved if that node fails.
+func (c *Conn) NewStream(
+	ctx context.Context, description *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (stream grpc.ClientStream, err error) {
+	err = c.retry(ctx, func() error {
+		n := c.pick(0)
+		held, err := c.authorize(ctx, n)
+		if err != nil {
+			return err
+		}
+		if stream, err = n.channel.NewStream(held.attach(ctx), description, method, options...); err != nil {
+			return n.translate(ctx, err, false)
+		}
+		return nil
+	})
+	return stream, err
+}

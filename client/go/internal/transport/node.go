@@ -1,0 +1,166 @@
+package transport
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+
+	"unibus/internal/fault"
+)
+
+const (
+	// A working node answers or reports progress within this time, if only to say that it has no quorum.
+	silenceMax = 3 * time.Second
+	// An attempt ends after this time even if the connection carries other traffic.
+	attemptMax = 2 * time.Minute
+	// The largest batch has 4 MiB, and its envelope a little more.
+	responseBytesMax = 5 << 20
+)
+
+// epoch is the origin of the monotonic times in atomic variables.
+var epoch = time.Now()
+
+// node is the connection to one address.
+type node struct {
+	address string
+	channel *grpc.ClientConn
+	// heard is the time of the last received bytes, and failed that of the last failure. Both count from epoch.
+	heard  atomic.Int64
+	failed atomic.Int64
+}
+
+type watchedConn struct {
+	net.Conn
+	node *node
+}
+
+func (c watchedConn) Read(buffer []byte) (int, error) {
+	count, err := c.Conn.Read(buffer)
+	if count > 0 {
+		c.node.heard.Store(int64(time.Since(epoch)))
+	}
+	return count, err
+}
+
+func newNode(address string, config *tls.Config, extra []grpc.DialOption) (*node, error) {
+	n := &node{address: address}
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		if err != nil {
+			return nil, err
+		}
+		return watchedConn{conn, n}, nil
+	}
+	reconnect := backoff.Config{BaseDelay: pauseMin, Multiplier: 2, Jitter: 0.2, MaxDelay: pauseMax}
+	options := append([]grpc.DialOption{
+		grpc.WithTransportCredentials(credentials.NewTLS(config)),
+		grpc.WithContextDialer(dial),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 10 * time.Second}),
+		// A ping waits behind the data of a slow line, so its timeout is long. Calls notice silence much earlier.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: time.Minute}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
+	}, extra...)
+
+	var err error
+	n.channel, err = grpc.NewClient("passthrough:///"+address, options...)
+	return n, err
+}
+
+var errSilent = errors.New("it does not answer")
+
+// guard cancels an attempt once the node has sent nothing for limit. The result ends the watch.
+func (n *node) guard(limit time.Duration, cancel context.CancelCauseFunc) (stop func()) {
+	begun := time.Now()
+	var mu sync.Mutex
+	var timer *time.Timer
+
+	mu.Lock()
+	defer mu.Unlock()
+	timer = time.AfterFunc(limit, func() {
+		mu.Lock()
+		defer mu.Unlock()
+		silence := time.Since(epoch) - time.Duration(n.heard.Load())
+		switch {
+		case timer == nil:
+		case silence >= limit || time.Since(begun) > attemptMax:
+			cancel(errSilent)
+		default:
+			timer.Reset(limit - silence)
+		}
+	})
+	return func() {
+		mu.Lock()
+		defer mu.Unlock()
+		if timer != nil {
+			timer.Stop()
+			timer = nil
+		}
+	}
+}
+
+// translate converts an error of gRPC, and marks the node as failed if another one may do better. wasSent says
+// whether the request may have left this machine.
+func (n *node) translate(ctx context.Context, err error, wasSent bool) *fault.Error {
+	state := status.Convert(err)
+	why := state.Message()
+	isSilent := context.Cause(ctx) == errSilent
+	if isSilent {
+		why = errSilent.Error()
+	}
+
+	var e *fault.Error
+	switch {
+	case ctx.Err() != nil && !isSilent && wasSent:
+		return fault.Uncertain(fault.Ended(ctx))
+	case ctx.Err() != nil && !isSilent:
+		return fault.Ended(ctx)
+	case state.Code() == codes.Unimplemented:
+		e = fault.New(fault.VersionSkew, "node %s does not know the call", n.address)
+	case wasSent:
+		e = fault.New(fault.OutcomeUnknown, "node %s: %s", n.address, why)
+	case state.Code() == codes.Internal:
+		e = fault.New(fault.Invalid, "%s", why)
+	default:
+		e = fault.New(fault.Unreachable, "node %s cannot be reached: %s", n.address, why)
+	}
+
+	var pause time.Duration
+	for _, detail := range state.Details() {
+		switch detail := detail.(type) {
+		case *errdetails.ErrorInfo:
+			e = Failure(detail.Reason, state.Message(), detail.Metadata["outcome"])
+		case *errdetails.RetryInfo:
+			pause = detail.RetryDelay.AsDuration()
+		}
+	}
+	e.RetryAfter = pause
+	n.note(e)
+	return fault.Because(e, err)
+}
+
+func (n *node) note(e *fault.Error) {
+	if fault.IsTransient(e) && e.Code != fault.RateLimited {
+		n.failed.Store(int64(time.Since(epoch)))
+	}
+}
+
+// Failure converts an error as nodes report it.
+func Failure(code, message, outcome string) *fault.Error {
+	e := fault.New(fault.Code(code), "%s", message)
+	if outcome == "unknown" {
+		return fault.Uncertain(e)
+	}
+	return e
+}

@@ -1,0 +1,142 @@
+package unibus
+
+import (
+	"bytes"
+	"context"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"unibus/internal/fault"
+	"unibus/internal/publish"
+	v1 "unibus/v1"
+)
+
+// The limits of docs/reference/limits.md.
+const (
+	bodyBytesMax        = 1 << 20
+	idBytesMax          = 1024
+	headersMax          = 64
+	headersBytesMax     = 16 << 10
+	headerNameBytesMax  = 128
+	headerValueBytesMax = 4 << 10
+	// Nodes below this feature level would silently ignore an id.
+	idsLevel = 9
+)
+
+// PublishOption is an option of a single message.
+type PublishOption func(*publishOptions)
+
+type publishOptions struct {
+	headers []*v1.Header
+	id      *v1.MessageId
+	ttl     time.Duration
+}
+
+// ID names a message, such as by an order number. A room stores only a user's first message with an id, so the
+// message can be published again after [ErrOutcomeUnknown]. The nodes can read ids.
+func ID(id string) PublishOption { return func(o *publishOptions) { o.id = &v1.MessageId{Text: id} } }
+
+// WithHeader adds a header. Headers are not encrypted, but a node cannot change those of an encrypted message.
+func WithHeader(name, value string) PublishOption {
+	return func(o *publishOptions) { o.headers = append(o.headers, &v1.Header{Name: name, Value: value}) }
+}
+
+// TTL sets the time after which no reader gets the message any more.
+func TTL(ttl time.Duration) PublishOption { return func(o *publishOptions) { o.ttl = ttl } }
+
+// Ack confirms that a message is on the disks of a majority of the nodes, or was sent to an ephemeral room.
+type Ack struct {
+	// Sequence is 0 in an ephemeral room.
+	Sequence uint64
+	Time     time.Time
+	// Duplicate is true if the room already had a message with this [ID].
+	Duplicate bool
+}
+
+// Pending is the answer to a message that is on its way.
+type Pending struct{ message *publish.Message }
+
+// Wait waits for the answer. If the context ends first, the message stays on its way and Wait can be called again.
+func (p *Pending) Wait(ctx context.Context) (Ack, error) {
+	m := p.message
+	select {
+	case <-m.Done:
+	case <-ctx.Done():
+	}
+	select {
+	case <-m.Done:
+	default:
+		return Ack{}, fault.Uncertain(fault.Ended(ctx))
+	}
+	if m.Err != nil {
+		return Ack{}, m.Err
+	}
+	return Ack{m.Sequence, time.UnixMilli(int64(m.TimeMs)), m.IsDuplicate}, nil
+}
+
+// Publish stores a message. Concurrent calls share requests. A message whose context ends may still be stored.
+func (r *Room) Publish(ctx context.Context, body []byte, options ...PublishOption) (Ack, error) {
+	pending, err := r.Enqueue(ctx, body, options...)
+	if err != nil {
+		return Ack{}, err
+	}
+	return pending.Wait(ctx)
+}
+
+// Enqueue publishes without waiting for the answer. Messages are stored in the order of the calls. It copies the body,
+// and waits only while 4,096 messages or 8 MiB are unanswered.
+func (r *Room) Enqueue(ctx context.Context, body []byte, options ...PublishOption) (*Pending, error) {
+	o := apply(publishOptions{}, options)
+	if err := r.check(body, o); err != nil {
+		return nil, err
+	}
+	return r.enqueue(ctx, &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl})
+}
+
+func (r *Room) enqueue(ctx context.Context, m *publish.Message) (*Pending, error) {
+	if err := r.publisher.Enqueue(ctx, m); err != nil {
+		return nil, err
+	}
+	return &Pending{m}, nil
+}
+
+// check refuses a message that the nodes would refuse together with the others in its request.
+func (r *Room) check(body []byte, o publishOptions) error {
+	invalid := func(problem string, values ...any) error {
+		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
+	}
+	headerBytes := 0
+	for _, header := range o.headers {
+		headerBytes += len(header.Name) + len(header.Value)
+		if !isText(header.Name, headerNameBytesMax) || strings.ContainsFunc(header.Name, unicode.IsControl) {
+			return invalid("header name %.80q: expected 1 to 128 bytes without control characters", header.Name)
+		}
+		if header.Value != "" && !isText(header.Value, headerValueBytesMax) {
+			return invalid("header %s has %d bytes, expected up to 4 KiB of UTF-8", header.Name, len(header.Value))
+		}
+	}
+
+	needsLevel := o.id != nil || o.ttl != 0
+	switch {
+	case len(body) > bodyBytesMax:
+		err := fault.Of(invalid("the body has %d bytes, which exceeds the 1 MiB limit", len(body)))
+		return fault.Advise(err, "store it with PutFile")
+	case len(o.headers) > headersMax || headerBytes > headersBytesMax:
+		return invalid("found %d headers with %d bytes, expected up to 64 with 16 KiB", len(o.headers), headerBytes)
+	case o.id != nil && !isText(o.id.Text, idBytesMax):
+		return invalid("the id has %d bytes, expected 1 to 1,024 bytes of UTF-8", len(o.id.Text))
+	case o.ttl != 0 && o.ttl < time.Millisecond:
+		return invalid("the time to live is %v, expected at least 1ms", o.ttl)
+	case needsLevel && !r.info.Policy.Persist:
+		return invalid("an ephemeral room takes neither an id nor a time to live")
+	case needsLevel && r.info.FeatureLevel < idsLevel:
+		return fault.New(fault.VersionSkew, "publish to %s: the nodes are too old for ID and TTL", r.Subject())
+	}
+	return nil
+}
+
+func isText(text string, bytesMax int) bool {
+	return text != "" && len(text) <= bytesMax && utf8.ValidString(text)
+}

@@ -1,0 +1,164 @@
+package unibus
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"unibus/internal/e2e"
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/publish"
+	v1 "unibus/v1"
+)
+
+// Room is a verified room. It never stands for a later room with the same subject: once the room is removed, its
+// calls fail with [ErrRoomClosed] or [ErrRoomNotFound].
+type Room struct {
+	bus        *Bus
+	id         string
+	info       *v1.Room
+	protection e2e.Protection
+	publisher  *publish.Publisher
+
+	// opening guards line.
+	opening chan struct{}
+	line    *line
+}
+
+// Subject returns the name of the room.
+func (r *Room) Subject() string { return r.info.Subject }
+
+// Encrypted reports whether the room's messages are encrypted end to end.
+func (r *Room) Encrypted() bool { return r.protection == e2e.Keyrings }
+
+func (r *Room) newReader() *e2e.Reader {
+	reader := r.bus.keys.NewReader()
+	// A plaintext room may have become encrypted since it was looked up.
+	if r.protection != e2e.Plaintext {
+		reader.Expect(r.id, r.Subject(), r.protection)
+	}
+	return reader
+}
+
+// Role is a member's role in a room.
+type Role string
+
+// A reader reads, a member also publishes, and an admin also changes the room.
+const (
+	RoleReader Role = "reader"
+	RoleMember Role = "member"
+	RoleAdmin  Role = "admin"
+)
+
+const rolePrefix = "ROOM_ROLE_"
+
+// Member is a user in a room.
+type Member struct {
+	User string
+	Role Role
+}
+
+// Members lists the room's members as the nodes report them, in order of their names.
+func (r *Room) Members(ctx context.Context) ([]Member, error) {
+	var members []Member
+	request := &v1.ListMembersRequest{Room: names.ByID(r.id), PageSize: pageSize}
+	for {
+		page, err := v1.NewRoomServiceClient(r.bus.conn).ListMembers(ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		for _, member := range page.Members {
+			role := strings.ToLower(strings.TrimPrefix(member.Role.String(), rolePrefix))
+			members = append(members, Member{member.User, Role(role)})
+		}
+		if request.PageToken = page.NextPageToken; request.PageToken == "" {
+			return members, nil
+		}
+	}
+}
+
+func checkName(kind, name string) error {
+	if names.IsHandle(name) {
+		return nil
+	}
+	const problem = "%s %.80q: expected 1 to 64 of a-z 0-9 . _ -, starting with a letter or digit"
+	return fault.New(fault.Invalid, problem, kind, name)
+}
+
+// AddMember adds a user, and gives them the keys of earlier messages if the room shares its history. A user whom this
+// device knows is added with the known key, so that a node cannot substitute another one.
+func (r *Room) AddMember(ctx context.Context, user string, role Role) error {
+	if err := checkName("user", user); err != nil {
+		return err
+	}
+	if role != RoleReader && role != RoleMember && role != RoleAdmin {
+		return fault.New(fault.Invalid, "role %.80q: expected reader, member or admin", role)
+	}
+	fingerprint, err := r.bus.keys.Fingerprint(ctx, user)
+	if err != nil {
+		return err
+	}
+	err = r.change(ctx, &v1.RosterEvent{
+		Op:                    v1.RosterOp_ROSTER_OP_ADD,
+		SubjectUser:           user,
+		SubjectKeyFingerprint: fingerprint,
+		Role:                  v1.RoomRole(v1.RoomRole_value[rolePrefix+strings.ToUpper(string(role))]),
+	})
+	if err != nil {
+		return err
+	}
+
+	if err := r.bus.keys.ShareHistory(ctx, r.id, user); err != nil {
+		failed := fault.Uncertain(err)
+		failed.Message = user + " was added, but was not given the room's history: " + failed.Message
+		return fault.Advise(failed, "run: unibusctl room member share "+r.Subject()+" "+user)
+	}
+	return nil
+}
+
+// RemoveMember removes a user, who can neither read nor publish from then on.
+func (r *Room) RemoveMember(ctx context.Context, user string) error {
+	if err := checkName("user", user); err != nil {
+		return err
+	}
+	return r.change(ctx, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_REMOVE, SubjectUser: user})
+}
+
+// Remove removes the room with all its messages.
+func (r *Room) Remove(ctx context.Context) error {
+	return r.change(ctx, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_CLOSE})
+}
+
+// change appends an event to the roster, and signs it again if another change came first.
+func (r *Room) change(ctx context.Context, e *v1.RosterEvent) error {
+	service := v1.NewRoomServiceClient(r.bus.conn)
+	for attempt := 1; ; attempt++ {
+		current, err := r.bus.lookUp(ctx, names.ByID(r.id))
+		if err != nil {
+			return err
+		}
+		e.RoomId = []byte(r.id)
+		e.Height = current.GetRosterHeight() + 1
+		e.PreviousHash = current.GetRosterHash()
+		e.CreatedMs = r.bus.conn.NowMs()
+		event, actor, err := r.bus.keys.SignEvent(ctx, e)
+		if err != nil {
+			return err
+		}
+
+		// The nodes answer a repeated event like its first attempt.
+		answer, err := service.AppendRoster(ctx, &v1.AppendRosterRequest{Event: event, Actor: actor})
+		if errors.Is(err, fault.SequenceMismatch) && attempt < e2e.AttemptsMax {
+			continue
+		}
+		if err != nil || r.protection == e2e.Plaintext {
+			return err
+		}
+		entry := &v1.RosterEntry{Event: event, Actor: actor, Sequence: answer.Sequence}
+		if err := r.bus.keys.NoteChange(ctx, r.id, entry); err != nil && !fault.IsGone(err) {
+			return fault.Uncertain(err)
+		}
+		return nil
+	}
+}

@@ -1,0 +1,368 @@
+package unibus
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"io"
+	"iter"
+	"log/slog"
+	"slices"
+	"time"
+
+	"unibus/internal/e2e"
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/transport"
+	v1 "unibus/v1"
+)
+
+const (
+	heartbeatMs = 1000
+	// After a change of node, this many ephemeral messages are recognised if the new node delivers them again.
+	recentMax = 1024
+)
+
+// ReadOption is an option of [Room.Messages] and [Bus.Messages].
+type ReadOption func(*readOptions)
+
+type readOptions struct {
+	start    *v1.StartFrom
+	untilEnd bool
+	onReady  func()
+}
+
+var (
+	earliest = &v1.StartFrom{From: &v1.StartFrom_Earliest{Earliest: &v1.Earliest{}}}
+	latest   = &v1.StartFrom{From: &v1.StartFrom_Latest{Latest: &v1.Latest{}}}
+)
+
+// Earliest starts at the oldest stored message. The default is to start after the newest one.
+func Earliest() ReadOption { return func(o *readOptions) { o.start = earliest } }
+
+// FromSequence starts at a sequence.
+func FromSequence(sequence uint64) ReadOption {
+	return func(o *readOptions) { o.start = &v1.StartFrom{From: &v1.StartFrom_Sequence{Sequence: sequence}} }
+}
+
+// FromTime starts at the first message that was stored at or after a time.
+func FromTime(at time.Time) ReadOption {
+	from := &v1.StartFrom_TimeMs{TimeMs: uint64(max(0, at.UnixMilli()))}
+	return func(o *readOptions) { o.start = &v1.StartFrom{From: from} }
+}
+
+// UntilEnd ends the iteration after the stored messages, instead of waiting for new ones.
+func UntilEnd() ReadOption { return func(o *readOptions) { o.untilEnd = true } }
+
+// OnSubscribed calls a function once the subscription stands, before the first message.
+func OnSubscribed(ready func()) ReadOption { return func(o *readOptions) { o.onReady = ready } }
+
+// Messages iterates over the messages of all rooms that a filter selects, including rooms that the user joins later.
+// It resumes at another node without a gap or a duplicate.
+//
+// A message that cannot be read is an item whose [Message.Body] fails. The iteration ends after an error, except
+// after a [CutError].
+func (b *Bus) Messages(ctx context.Context, filter string, options ...ReadOption) iter.Seq2[*Message, error] {
+	return b.subscribe(ctx, filter, nil, options)
+}
+
+// Messages iterates over the room's messages, as [Bus.Messages] does.
+func (r *Room) Messages(ctx context.Context, options ...ReadOption) iter.Seq2[*Message, error] {
+	return r.bus.subscribe(ctx, r.Subject(), r, options)
+}
+
+func (b *Bus) subscribe(ctx context.Context, filter string, only *Room, options []ReadOption) iter.Seq2[*Message, error] {
+	return func(yield func(*Message, error) bool) {
+		s := &subscription{
+			readOptions: apply(readOptions{start: latest}, options),
+			bus:         b,
+			filter:      filter,
+			only:        only,
+			yield:       yield,
+			next:        map[string]uint64{},
+			subjects:    map[string]string{},
+		}
+		ctx, cancel := b.conn.Bind(ctx)
+		defer cancel(nil)
+		if err := s.run(ctx); err != nil && err != errStopped {
+			yield(nil, err)
+		}
+	}
+}
+
+// errStopped means that the loop over the messages has ended.
+var errStopped = errors.New("stopped")
+
+type subscription struct {
+	readOptions
+	bus    *Bus
+	filter string
+	only   *Room
+	reader *e2e.Reader
+	yield  func(*Message, error) bool
+
+	// next and subjects are indexed by room id. history is nil until a node has responded.
+	next       map[string]uint64
+	subjects   map[string]string
+	history    *uint64
+	isCaughtUp bool
+	recent     []ephemeralName
+	earlier    []ephemeralName
+
+	backoff transport.Backoff
+	heardAt time.Time
+}
+
+type ephemeralName struct {
+	producer       string
+	number, timeMs uint64
+}
+
+func (s *subscription) run(ctx context.Context) error {
+	if err := checkFilter(s.filter); err != nil {
+		return err
+	}
+	s.reader = s.bus.keys.NewReader()
+	if s.only != nil {
+		s.reader = s.only.newReader()
+	} else if names.IsSubject(s.filter) {
+		// A single room is verified, or refused, before its first message.
+		if _, err := s.bus.Room(ctx, s.filter); err != nil {
+			return err
+		}
+	}
+
+	s.heardAt = time.Now()
+	for {
+		err := s.stream(ctx)
+		switch {
+		case err == nil || err == errStopped:
+			return err
+		case ctx.Err() != nil:
+			return fault.Ended(ctx)
+		case !s.backoff.Allows(err):
+			return err
+		case time.Since(s.heardAt) < s.bus.conn.Patience:
+		case s.history == nil || s.untilEnd:
+			return err
+		default:
+			slog.Warn("unibus: a subscription is still waiting for the cluster", "filter", s.filter, "error", err)
+			s.heardAt = time.Now()
+		}
+		if err := s.backoff.Pause(ctx, err); err != nil {
+			return err
+		}
+	}
+}
+
+// stream reads from one node.
+func (s *subscription) stream(ctx context.Context) error {
+	request := &v1.SubscribeRequest{
+		Filter:      s.filter,
+		Start:       s.start,
+		UntilEnd:    s.untilEnd,
+		HeartbeatMs: heartbeatMs,
+		History:     s.history,
+	}
+	// After the end of the history, a room without a position is newer than the subscription.
+	if s.isCaughtUp {
+		request.Start = earliest
+	}
+	for room, next := range s.next {
+		request.Resume = append(request.Resume, &v1.RoomPosition{RoomId: []byte(room), NextSequence: next})
+	}
+	s.earlier = slices.Clone(s.recent)
+
+	stream, err := s.bus.conn.Open(ctx, v1.MessageService_Subscribe_FullMethodName, 0)
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	stream.Send(request)
+	stream.CloseSend()
+
+	for {
+		response := &v1.SubscribeResponse{}
+		unguard := stream.Guard()
+		err := stream.Receive(response)
+		unguard()
+		switch {
+		case err == io.EOF && s.untilEnd:
+			s.ready()
+			return nil
+		case err == io.EOF:
+			err = fault.New(fault.Draining, "subscribe to %s: the node has ended the stream", s.filter)
+		}
+		if err != nil {
+			stream.Note(err)
+			return err
+		}
+		if response.Item == nil {
+			continue
+		}
+		if err := s.accept(ctx, response); err != nil {
+			return err
+		}
+		s.backoff = transport.Backoff{}
+		s.heardAt = time.Now()
+	}
+}
+
+func (s *subscription) ready() {
+	if ready := s.onReady; ready != nil {
+		s.onReady = nil
+		ready()
+	}
+}
+
+func (s *subscription) accept(ctx context.Context, response *v1.SubscribeResponse) error {
+	if restore := response.GetHeartbeat().GetRestore(); restore != nil {
+		return s.acceptRestore(restore)
+	}
+	if s.history == nil {
+		s.history = new(uint64)
+	}
+
+	switch item := response.Item.(type) {
+	case *v1.SubscribeResponse_Batch:
+		return s.acceptBatch(ctx, item.Batch, false)
+	case *v1.SubscribeResponse_Ephemeral:
+		return s.acceptBatch(ctx, item.Ephemeral, true)
+	case *v1.SubscribeResponse_CaughtUp:
+		for _, position := range item.CaughtUp.Positions {
+			room := string(position.RoomId)
+			if err := s.checkIsOnly(room); err != nil {
+				return err
+			}
+			if _, isKnown := s.next[room]; !isKnown {
+				s.next[room] = position.NextSequence
+			}
+		}
+		s.isCaughtUp = true
+		s.ready()
+	}
+	return nil
+}
+
+func (s *subscription) checkIsOnly(room string) error {
+	if s.only != nil && s.only.id != room {
+		return fault.New(fault.RoomClosed, "room %s was removed, and another room has its subject", s.filter)
+	}
+	return nil
+}
+
+// acceptRestore moves positions back to where a restore has cut their rooms, and tells the reader.
+func (s *subscription) acceptRestore(restore *v1.Restore) error {
+	known := s.history
+	s.history = &restore.History
+	if known == nil || *known == restore.History {
+		return nil
+	}
+	s.reader = s.bus.keys.NewReader()
+
+	var cuts []*CutError
+	for _, cut := range restore.Cuts {
+		if room := string(cut.RoomId); cut.NextSequence < s.next[room] {
+			s.next[room] = cut.NextSequence
+			cuts = append(cuts, &CutError{s.nameOf(room), cut.NextSequence})
+		}
+	}
+	for _, id := range restore.MissingRoomIds {
+		if subject, wasRead := s.subjects[string(id)]; wasRead {
+			cuts = append(cuts, &CutError{subject, 0})
+		}
+		delete(s.next, string(id))
+	}
+	for _, cut := range cuts {
+		if !s.yield(nil, cut) {
+			return errStopped
+		}
+	}
+	return nil
+}
+
+func (s *subscription) nameOf(room string) string {
+	if subject, ok := s.subjects[room]; ok {
+		return subject
+	}
+	if names.IsSubject(s.filter) {
+		return s.filter
+	}
+	return hex.EncodeToString([]byte(room))
+}
+
+// checkBatch keeps a node from passing off the entries of another room.
+func checkBatch(filter string, batch *v1.DeliveryBatch) error {
+	if names.IsSubject(batch.Subject) && names.Matches(filter, batch.Subject) {
+		return nil
+	}
+	return fault.New(fault.Corrupt, "read %s: a node has delivered messages of %.80q", filter, batch.Subject)
+}
+
+func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch, isEphemeral bool) error {
+	room := string(batch.RoomId)
+	filter, isKnown := s.subjects[room]
+	if !isKnown {
+		filter = s.filter
+	}
+	if err := checkBatch(filter, batch); err != nil {
+		return err
+	}
+	if err := s.checkIsOnly(room); err != nil {
+		return err
+	}
+	s.subjects[room] = batch.Subject
+	s.ready()
+
+	for _, delivery := range batch.Deliveries {
+		next, hasPosition := s.next[room]
+		switch {
+		case ctx.Err() != nil:
+			return fault.Ended(ctx)
+		case isEphemeral && slices.Contains(s.earlier, nameOf(delivery)):
+			continue
+		case isEphemeral || !hasPosition:
+		case delivery.Sequence < next:
+			continue
+		case delivery.Sequence > next:
+			const problem = "read %s: a node has skipped entries: found sequence %d, expected %d"
+			return fault.New(fault.Corrupt, problem, batch.Subject, delivery.Sequence, next)
+		}
+
+		m, err := s.open(ctx, batch, delivery, isEphemeral)
+		if err != nil {
+			return err
+		}
+		if isEphemeral {
+			s.recent = append(s.recent[max(0, len(s.recent)+1-recentMax):], nameOf(delivery))
+		} else {
+			s.next[room] = delivery.Sequence + 1
+		}
+		if m != nil && !s.yield(m, nil) {
+			return errStopped
+		}
+	}
+	return nil
+}
+
+func nameOf(delivery *v1.Delivery) ephemeralName {
+	return ephemeralName{string(delivery.GetMessage().GetProducerId()), delivery.GetMessage().GetNumber(), delivery.TimeMs}
+}
+
+// open returns nil for an entry that is not a message.
+func (s *subscription) open(
+	ctx context.Context, batch *v1.DeliveryBatch, delivery *v1.Delivery, isEphemeral bool,
+) (*Message, error) {
+	switch entry := delivery.Entry.(type) {
+	case *v1.Delivery_Message:
+		return s.bus.receive(ctx, s.reader, batch, delivery, isEphemeral)
+	case *v1.Delivery_Part:
+		return nil, nil
+	case *v1.Delivery_Roster:
+		if err := s.reader.Note(ctx, string(batch.RoomId), delivery.Sequence, entry.Roster); !fault.IsGone(err) {
+			return nil, err
+		}
+		return nil, nil
+	}
+	return nil, fault.New(fault.VersionSkew, "read %s: entry %d is of an unknown kind", batch.Subject, delivery.Sequence)
+}
