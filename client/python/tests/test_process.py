@@ -193,6 +193,27 @@ def test_ctrl_c_ends_a_blocked_program_and_acknowledges_nothing(room, name):
         assert not ctl("explain", room.subject, "1", "--consumer", "w").startswith("done")
 
 
+def test_ctrl_c_ends_a_publish_during_an_outage_and_says_that_it_may_be_stored(cluster, room):
+    source = """
+        with unibus.sync.connect() as bus:
+            room = bus.room(sys.argv[1])
+            input("connected\\n")
+            pending = room.enqueue(b"")
+            print("blocked")
+            pending.result()
+    """
+    with program(source, room.subject) as ran:
+        assert ran.stdout.readline() == "connected\n"
+        with cluster.stopped():
+            print(file=ran.stdin, flush=True)
+            assert ran.stdout.readline() == "blocked\n"
+            ran.send_signal(signal.SIGINT)
+            _, errors = ran.communicate(timeout=TIMEOUT)
+
+    assert ran.returncode == -signal.SIGINT
+    assert "may or may not be stored" in errors
+
+
 LEAVING = {
     "sync": """
         room = unibus.sync.connect().room(sys.argv[1])
