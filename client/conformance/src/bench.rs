@@ -60,9 +60,10 @@ pub async fn run(trial: &Trial<'_>, sizes: &Sizes) {
 async fn compare_rates(drivers: &[(&Sdk<'_>, Driver)], kind: Kind, sizes: &Sizes) {
     // The drivers take turns in each round, so that a change in the machine's load affects them alike.
     let mut rates = vec![Vec::new(); drivers.len()];
-    for _ in 0..sizes.rounds {
+    for round in 0..sizes.rounds {
         for ((sdk, driver), rates) in drivers.iter().zip(&mut rates) {
-            match measure_rate(sdk, driver, kind, sizes.messages).await {
+            let room = sdk.subject(&format!("{}-{round}", kind.name()));
+            match measure_rate(sdk, driver, &room, kind, sizes.messages).await {
                 Ok(rate) => rates.push(rate),
                 Err(failure) => sdk.fail(failure),
             }
@@ -91,14 +92,15 @@ fn load(room: &str, count: usize, size: usize) -> Value {
     with(ops::publish_many(room, "load", count), json!({ "size": size, "in_flight": IN_FLIGHT }))
 }
 
-async fn measure_rate(sdk: &Sdk<'_>, driver: &Driver, kind: Kind, count: usize) -> Checked<f64> {
-    let room = sdk.room(driver, kind, &[]).await?;
-    driver.call(load(&room, IN_FLIGHT, BODY_BYTES)).await?;
-    let call = driver.begin(load(&room, count, BODY_BYTES)).within(Duration::from_millis(NEVER_MS));
+async fn measure_rate(sdk: &Sdk<'_>, driver: &Driver, room: &str, kind: Kind, count: usize) -> Checked<f64> {
+    driver.call(ops::ensure_room(room, kind)).await?;
+    // The first messages open the publisher, and are not measured.
+    driver.call(load(room, IN_FLIGHT, BODY_BYTES)).await?;
+    let call = driver.begin(load(room, count, BODY_BYTES)).within(Duration::from_millis(NEVER_MS));
     let seconds = call.end().await?.ok()?["seconds"].as_f64().ok_or("publish_many: found no seconds")?;
 
-    same("stored messages", &sdk.ctl(&format!("room info {room}")).await?["head"], &(IN_FLIGHT + count))?;
-    driver.call(ops::on_room("remove_room", &room)).await?;
+    same("stored messages", &sdk.ctl(&format!("room info {room}")).await?["head"], IN_FLIGHT + count)?;
+    driver.call(ops::on_room("remove_room", room)).await?;
     Ok(count as f64 / seconds)
 }
 
@@ -106,7 +108,7 @@ async fn watch_memory(sdk: &Sdk<'_>, driver: &Driver, count: usize) -> Checked {
     let room = sdk.room(driver, Kind::Encrypted, &[]).await?;
     stays_flat(sdk, driver, "publish", load(&room, count, MEMORY_BODY_BYTES)).await?;
     let read = with(ops::subscribe(&room, "earliest", true), json!({ "quiet": true }));
-    same("messages read", &stays_flat(sdk, driver, "subscribe", read).await?["count"], &count)?;
+    same("messages read", &stays_flat(sdk, driver, "subscribe", read).await?["count"], count)?;
     driver.call(ops::on_room("remove_room", &room)).await.map(drop)
 }
 

@@ -166,6 +166,8 @@ impl Cluster {
             let port = if self.relays.borrow().is_empty() { node.client_port } else { node.hidden_port };
             let mut command = isolated(self.bin.join("unibus-node"), &self.dir);
             command.args(["run", "--config", &config, "--listen-client", &format!("127.0.0.1:{port}")]);
+            // The kernel sends SIGHUP to a stopped process if the shell that started its process group exits.
+            command.process_group(0).arg("--exit-with-stdin").stdin(Stdio::piped());
             node.process.replace(Some(command.stdout(log.try_clone()?).stderr(log).spawn()?));
         }
         for node in &self.nodes {

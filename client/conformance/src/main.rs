@@ -123,7 +123,8 @@ async fn run(options: &Options, dir: &Path) -> Checked {
         let begun = Instant::now();
         let trial = Trial::new(&cluster, &languages, "bench", dir)?;
         bench::run(&trial, &options.sizes).await;
-        return require(report("bench", &trial, begun).is_empty(), "the benchmark has missed a target");
+        let failed = report("bench", &trial, begun);
+        return require(failed.is_empty(), failed.join(", "));
     }
 
     let mut failed = Vec::new();

@@ -190,7 +190,7 @@ impl Sdk<'_> {
             let consumer = self.consumer(self.service, room).await?;
             let is_drained = ["backlog", "unacked", "waiting"].iter().all(|count| consumer[count] == 0);
             if is_drained {
-                same("dead letters", &consumer["dead"], &dead_letters)?;
+                same("dead letters", &consumer["dead"], dead_letters)?;
             }
             Ok(is_drained)
         };

@@ -144,7 +144,7 @@ pub async fn restore(trial: &Trial<'_>) -> Checked {
     let go_on = async |sdk: &Sdk, (writer, reader, witnesses): &Prepared| {
         for Witness { room, subscription, cut } in witnesses.lock().await.iter_mut() {
             publish_after_restore(writer, room).await?;
-            same(&format!("the cut of {room}"), &subscription.item("cut").await?["sequence"], &*cut)?;
+            same(&format!("the cut of {room}"), &subscription.item("cut").await?["sequence"], *cut)?;
             same("the message after the cut", text(&subscription.item("message").await?), "new")?;
             same(&format!("the messages of {room}"), texts(&reader.read(room).await?), ["kept", "new"])?;
             same(&format!("{room} as unibusctl reads it"), texts(&sdk.stored(room).await?), ["kept", "new"])?;

@@ -25,7 +25,7 @@ pub async fn put(sdk: &Sdk<'_>, driver: &Driver, room: &str, size: usize) -> Che
     let path = sdk.dir.join("upload");
     fs::write(&path, noise(size))?;
     let stored = driver.call(json!({ "op": "put_file", "room": room, "name": NAME, "path": path })).await?;
-    same("the size of the stored file", &stored["size"], &size)?;
+    same("the size of the stored file", &stored["size"], size)?;
     Ok(StoredFile { room: room.into(), sequence: stored["sequence"].as_u64().ok_or("put_file: no sequence")?, size })
 }
 

@@ -52,7 +52,7 @@ async fn publish_samples(sdk: &Sdk<'_>, driver: &Driver, room: &str) -> Checked<
     let mut last = 0;
     for (headers, body) in samples {
         let ack = driver.call(with(ops::publish(room, &body), json!({ "headers": headers }))).await?;
-        same("duplicate", &ack["duplicate"], &false)?;
+        same("duplicate", &ack["duplicate"], false)?;
         last = ack["sequence"].as_u64().ok_or("publish: found no sequence")?;
         messages.push(message(last, &headers, &body));
     }
@@ -73,7 +73,7 @@ pub async fn subscriptions(sdk: &Sdk<'_>) -> Checked {
     let second = writer.publish(&room, "second").await?;
 
     let resumed = reader.begin(with(ops::subscribe(&room, second, true), json!({ "delay_ms": 50 }))).end().await?;
-    same("the count", &resumed.ok()?["count"], &1)?;
+    same("the count", &resumed.ok()?["count"], 1)?;
     same("messages from a sequence", texts(&resumed.items("message")), ["second"])?;
 
     let mut live = reader.follow(&sdk.subject(">"), "latest").await?;
@@ -97,7 +97,7 @@ pub async fn ids(sdk: &Sdk<'_>) -> Checked {
         let room = sdk.room(&first, kind, &[]).await?;
         let order = ops::publish_once(&room, "order-7", "paid");
         let ack = first.call(order.clone()).await?;
-        same("duplicate, the first time", &ack["duplicate"], &false)?;
+        same("duplicate, the first time", &ack["duplicate"], false)?;
         for driver in [&first, &replica] {
             let again = driver.call(order.clone()).await?;
             same("a repeated message", [&again["sequence"], &again["duplicate"]], [&ack["sequence"], &true.into()])?;
@@ -106,7 +106,7 @@ pub async fn ids(sdk: &Sdk<'_>) -> Checked {
         // An id means the same in every client.
         sdk.ctl(&format!("pub {room} shipped --id order-8")).await?;
         let again = first.call(ops::publish_once(&room, "order-8", "shipped")).await?;
-        same("duplicate, after unibusctl has used the id", &again["duplicate"], &true)?;
+        same("duplicate, after unibusctl has used the id", &again["duplicate"], true)?;
 
         if kind == Kind::Plaintext {
             first.refuses(ops::publish_once(&room, "order-7", "cancelled"), &["ID_REUSED"]).await?;

@@ -78,6 +78,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("endings", Quick, each errors::endings, "Cancelling, closing and exiting tell the truth"),
     scenario!("late-joiner", Quick, each access::late_joiner, "Earlier messages are unreadable unless shared"),
     scenario!("removed-member", Quick, each access::removed_member, "A removed member reads nothing later"),
+    scenario!("recreated-room", Quick, each rooms::recreated_room, "A room that is created again works at once"),
     scenario!("replaced-room", Quick, each rooms::replaced_room, "A plaintext successor gets no secret"),
     scenario!("killed-nodes", Quick, all faults::killed_nodes, "Killed nodes lose, repeat and reorder nothing"),
     scenario!("stopped-nodes", Quick, all faults::stopped_nodes, "Frozen nodes lose, repeat and reorder nothing"),

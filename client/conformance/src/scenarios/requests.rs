@@ -31,7 +31,7 @@ pub async fn requests(trial: &Trial<'_>) -> Checked {
         let driver = sdk.connect(sdk.person).await?;
         for (_, (_, room, _)) in &services {
             let reply = driver.call(ops::request(room, "raise door-code-4711")).await?;
-            same(&format!("failed, after the handler in {room} has raised"), &reply["failed"], &true)?;
+            same(&format!("failed, after the handler in {room} has raised"), &reply["failed"], true)?;
             let reason = text(&reply);
             require(!reason.contains("door-code"), format!("the service in {room} tells its error's text: {reason}"))?;
             let questions = numbered(sdk.language, CONCURRENT);
@@ -53,5 +53,5 @@ pub async fn requests(trial: &Trial<'_>) -> Checked {
 pub async fn ask(driver: &Driver, room: &str, question: &str) -> Checked {
     let reply = driver.call(ops::request(room, question)).await?;
     same(&format!("the answer in {room}"), text(&reply), question.to_uppercase())?;
-    same("failed", &reply["failed"], &false)
+    same("failed", &reply["failed"], false)
 }

@@ -68,6 +68,25 @@ pub async fn members(sdk: &Sdk<'_>) -> Checked {
     same("the stored messages", texts(&sdk.stored(&room).await?), ["for readers", "from an admin"])
 }
 
+pub async fn recreated_room(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        driver.publish(&room, "first life").await?;
+
+        driver.call(ops::on_room("remove_room", &room)).await?;
+        driver.call(ops::ensure_room(&room, kind)).await?;
+        driver.publish(&room, "second life").await?;
+        same("messages after the driver's removal", texts(&driver.read(&room).await?), ["second life"])?;
+
+        sdk.cluster.ctl(sdk.service, &format!("room remove {room} --yes")).await?;
+        driver.call(ops::ensure_room(&room, kind)).await?;
+        driver.publish(&room, "third life").await?;
+        same("messages after another program's removal", texts(&driver.read(&room).await?), ["third life"])?;
+    }
+    Ok(())
+}
+
 pub async fn replaced_room(sdk: &Sdk<'_>) -> Checked {
     let used = sdk.connect(sdk.service).await?;
     let unused = sdk.connect(sdk.service).await?;
@@ -94,5 +113,5 @@ pub async fn replaced_room(sdk: &Sdk<'_>) -> Checked {
             driver.refuses(attempt.clone(), &["ROOM_CLOSED", "ROOM_NOT_FOUND"]).await?;
         }
     }
-    same("entries of the plaintext room", &sdk.ctl(&format!("room info {room}")).await?["head"], &0)
+    same("entries of the plaintext room", &sdk.ctl(&format!("room info {room}")).await?["head"], 0)
 }
