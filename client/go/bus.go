@@ -248,7 +248,8 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 	if errors.Is(err, fault.AlreadyExists) {
 		// Another program has created the room meanwhile, or the user is not a member.
 		if other, lookupErr := b.lookUp(ctx, names.BySubject(subject)); lookupErr == nil {
-			found, err = other, nil
+			found = other
+			err = nil
 		}
 	}
 	if err != nil {

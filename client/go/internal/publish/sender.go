@@ -334,7 +334,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 	if failure := answer.Failure; failure != nil {
 		err := transport.Failure(failure.Code, failure.Message, failure.Outcome)
 		err.RetryAfter = time.Duration(failure.RetryAfterMs) * time.Millisecond
-		if err.Code == fault.EpochStale {
+		if err.Code == fault.EpochStale && !s.room.Policy.Persist {
 			x.sent -= left
 			s.reject(s.advance(left), err)
 			return nil
@@ -387,9 +387,9 @@ func (s *sender) renumber(x *exchange, answer *v1.PublishResponse, reject *v1.Re
 
 func (s *sender) reject(messages []*Message, err *fault.Error) {
 	for _, m := range messages {
-		// The nodes record each answer, so a rejection also settles the earlier attempts.
-		m.isInDoubt = m.isInDoubt && fault.IsGone(err)
 		if err.Code == fault.EpochStale && s.isEncrypted && m.seals < e2e.AttemptsMax {
+			// The nodes look for a duplicate before they check the epoch, so no earlier attempt was stored.
+			m.isInDoubt = false
 			s.stale = append(s.stale, m)
 			s.writer = nil
 		} else {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/peer"
 
 	"unibus/internal/credentials"
@@ -152,9 +153,12 @@ func (c *Conn) pick(preferred uint64) *node {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if n := c.byID[preferred]; n != nil {
-		if failed := time.Duration(n.failed.Load()); failed == 0 || time.Since(epoch)-failed > avoidFor {
+		failed := time.Duration(n.failed.Load())
+		if failed == 0 || time.Since(epoch)-failed > avoidFor && n.channel.GetState() == connectivity.Ready {
 			return n
 		}
+		// An address that cannot be reached from here must not stall a publisher again and again.
+		n.channel.Connect()
 	}
 	return slices.MinFunc(c.nodes, func(a, b *node) int { return cmp.Compare(a.failed.Load(), b.failed.Load()) })
 }

@@ -1,0 +1,277 @@
+package unibus
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+func TestGoAndRustReadEachOther(t *testing.T) {
+	ctx := limited(t)
+	bob := newUser("bob")
+	long := strings.Repeat("x", 3000)
+	for _, options := range [][]RoomOption{{}, {Plaintext()}, {Plaintext(), Signed()}} {
+		room := ok(connect(t).EnsureRoom(ctx, unique("both.r"), options...))
+		done(room.AddMember(ctx, bob.name, RoleMember))
+		ok(room.Publish(ctx, []byte("go"), WithHeader("empty", "")))
+		ok(room.Publish(ctx, []byte(long)))
+		bob.ctl("pub", room.Subject(), "rust", "--header", "a:b")
+
+		read := bob.ctl("sub", room.Subject(), "--from", "earliest", "--until-end", "--raw")
+		same(t, "Rust reads", read, "go"+long+"rust")
+		same(t, "Go reads", texts(t, room), "go "+long+" rust")
+	}
+}
+
+func TestFilesOfAwkwardSizesArriveWhole(t *testing.T) {
+	ctx := limited(t)
+	room := ok(connect(t).EnsureRoom(ctx, unique("files.r")))
+	path := filepath.Join(t.TempDir(), "copy")
+	for _, size := range []int{0, partBytes, partBytes + 1} {
+		content := signed.Random(size)
+		file := ok(room.PutFile(ctx, "data", bytes.NewReader(content)))
+		same(t, "file", ok(room.GetFile(ctx, file.Sequence, path)), File{"data", int64(size), file.Sequence})
+		same(t, "content", bytes.Equal(ok(os.ReadFile(path)), content), true)
+	}
+}
+
+func TestAnAlteredFileLeavesNothing(t *testing.T) {
+	ctx := limited(t)
+	var nodes liar
+	room := ok(connect(t, nodes.option()).EnsureRoom(ctx, unique("files.r")))
+	file := ok(room.PutFile(ctx, "data", strings.NewReader("content")))
+	tell(&nodes, func(answer *v1.FetchRangeResponse) { answer.Deliveries[0].GetPart().Body[0] ^= 1 })
+
+	dir := t.TempDir()
+	fails(t, errorOf(room.GetFile(ctx, file.Sequence, filepath.Join(dir, "copy"))), ErrCorrupt, "altered")
+	same(t, "files", len(ok(os.ReadDir(dir))), 0)
+}
+
+// lossyStream breaks instead of passing on every fifth response.
+type lossyStream struct {
+	grpc.ClientStream
+	responses *atomic.Int64
+}
+
+func (s lossyStream) RecvMsg(response any) error {
+	if err := s.ClientStream.RecvMsg(response); err != nil || s.responses.Add(1)%5 != 0 {
+		return err
+	}
+	return status.Error(codes.Unavailable, "the line broke")
+}
+
+func TestBrokenStreamsAndNewMembersLoseRepeatAndReorderNothing(t *testing.T) {
+	ctx := limited(t)
+	var responses atomic.Int64
+	lose := func(
+		ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+		options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		stream, err := open(ctx, d, conn, method, options...)
+		return lossyStream{stream, &responses}, err
+	}
+	lossy := func(o *connectOptions) { o.dial = append(o.dial, grpc.WithStreamInterceptor(lose)) }
+	room := ok(connect(t, lossy).EnsureRoom(ctx, unique("lossy.r")))
+	elsewhere := ok(connect(t).Room(ctx, room.Subject()))
+	bob := newUser("bob")
+
+	var expected []string
+	var pending []*Pending
+	for i := range 3000 {
+		if i == 1000 {
+			ok(pending[0].Wait(ctx))
+			done(elsewhere.AddMember(ctx, bob.name, RoleReader))
+		}
+		expected = append(expected, fmt.Sprint(i))
+		pending = append(pending, ok(room.Enqueue(ctx, []byte(expected[i]))))
+	}
+	for _, answer := range pending {
+		ok(answer.Wait(ctx))
+	}
+	same(t, "all in order", texts(t, room) == strings.Join(expected, " "), true)
+	same(t, "streams broke", responses.Load() >= 10, true)
+}
+
+func TestAnIDStoresAMessageOnce(t *testing.T) {
+	ctx := limited(t)
+	room := ok(connect(t).EnsureRoom(ctx, unique("ids.r")))
+	first := ok(room.Publish(ctx, []byte("a"), ID("order-7")))
+	second := ok(room.Publish(ctx, []byte("a"), ID("order-7")))
+	ok(room.Publish(ctx, []byte("b")))
+	same(t, "duplicate", !first.Duplicate && second.Duplicate && first.Sequence == second.Sequence, true)
+	same(t, "stored", texts(t, room), "a b")
+}
+
+func TestEarlierMessagesAreUnreadableUnlessShared(t *testing.T) {
+	ctx := limited(t)
+	bob := newUser("bob")
+	for expected, options := range map[string][]RoomOption{"KEY_PENDING later": {}, "earlier later": {ShareHistory()}} {
+		room := ok(connect(t).EnsureRoom(ctx, unique("late.r"), options...))
+		ok(room.Publish(ctx, []byte("earlier")))
+		done(room.AddMember(ctx, bob.name, RoleReader))
+		ok(room.Publish(ctx, []byte("later")))
+		same(t, "bob reads", texts(t, ok(bob.connect(t).Room(ctx, room.Subject()))), expected)
+	}
+}
+
+func TestAMemberReadsWhatWasSentBeforeTheirFirstSignIn(t *testing.T) {
+	ctx := limited(t)
+	dir := t.TempDir()
+	name := unique("carol")
+	user{}.ctl("identity", "new", name, "--out", dir)
+	user{}.ctl("user", "add", name, "--key", filepath.Join(dir, name+".pub"))
+	room := ok(connect(t).EnsureRoom(ctx, unique("first.r")))
+	done(room.AddMember(ctx, name, RoleReader))
+	ok(room.Publish(ctx, []byte("welcome")))
+
+	t.Setenv("UNIBUS_CREDENTIALS", newUser("other").bundle)
+	t.Setenv("UNIBUS_IDENTITY_FILE", filepath.Join(dir, name+".identity"))
+	same(t, "carol reads", texts(t, ok(connect(t).Room(ctx, room.Subject()))), "welcome")
+}
+
+func TestARoomWithLettersIsRefusedWithAWorkingRemedy(t *testing.T) {
+	ctx := limited(t)
+	subject := unique("letters.r")
+	user{}.ctl("room", "create", subject, "--forward-secret")
+	bus := connect(t)
+	fails(t, errorOf(bus.Room(ctx, subject)), ErrInvalid, "unibusctl room update "+subject+" --keyrings")
+
+	user{}.ctl("room", "update", subject, "--keyrings", "--yes")
+	ok(ok(bus.Room(ctx, subject)).Publish(ctx, []byte("now")))
+}
+
+func TestOnlyAHandlerThatReturnsAcknowledges(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	room := ok(bus.EnsureRoom(ctx, unique("jobs.r")))
+	for _, job := range []string{"fine", "error", "panic", "hang", "dead"} {
+		ok(room.Publish(ctx, []byte(job)))
+	}
+
+	consumer := room.Consumer("w", DeliveriesMax(1), RetryPause(10*time.Millisecond))
+	handle := func(_ context.Context, m *Message) error {
+		switch string(ok(m.Body())) {
+		case "error":
+			return errors.New("secret")
+		case "panic":
+			panic("secret")
+		case "hang":
+			<-ctx.Done()
+		case "dead":
+			return DeadLetter("hopeless")
+		}
+		return nil
+	}
+
+	// A failed job becomes a dead letter with the first fetch after its pause.
+	request := &v1.ListDeadRequest{Room: names.ByID(room.id), Name: "w"}
+	var letters []*v1.DeadMessage
+	for len(letters) < 4 {
+		done(consumer.Run(ctx, handle, Parallel(5), HandlerTimeout(time.Second), UntilEmpty()))
+		letters = ok(v1.NewConsumerServiceClient(bus.Conn()).ListDead(ctx, request)).Messages
+	}
+	var reasons []string
+	for _, dead := range letters {
+		reasons = append(reasons, dead.Reason)
+	}
+	const expected = "*errors.errorString, the handler panicked, the handler did not finish within 1s, hopeless"
+	same(t, "reasons", strings.Join(reasons, ", "), expected)
+}
+
+func TestAServiceAnswersGoAndRust(t *testing.T) {
+	ctx := limited(t)
+	room := ok(connect(t).EnsureRoom(ctx, unique("rpc.r"), Ephemeral()))
+	brief, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	defer cancel()
+	fails(t, errorOf(room.Request(brief, nil)), ErrOverloaded, "no service")
+
+	serving, stop := context.WithCancel(ctx)
+	var service sync.WaitGroup
+	service.Go(func() {
+		done(room.Serve(serving, func(_ context.Context, m *Message) ([]byte, error) {
+			if body := ok(m.Body()); len(body) > 0 {
+				return bytes.ToUpper(body), nil
+			}
+			return nil, errors.New("secret")
+		}))
+	})
+	defer service.Wait()
+	defer stop()
+
+	same(t, "Go", string(ok(ok(room.Request(ctx, []byte("go"))).Body())), "GO")
+	same(t, "Rust", strings.TrimSpace(user{}.ctl("request", room.Subject(), "rust")), "RUST")
+	failed, _ := errors.AsType[*ServiceError](errorOf(room.Request(ctx, nil)))
+	same(t, "failure", *failed, ServiceError{"admin", "*errors.errorString"})
+}
+
+func TestCloseWaitsForMessagesAndRefusesLaterCalls(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	room := ok(bus.EnsureRoom(ctx, unique("close.r")))
+	ok(room.Enqueue(ctx, []byte("in flight")))
+	done(bus.Close(ctx))
+
+	same(t, "stored", texts(t, ok(connect(t).Room(ctx, room.Subject()))), "in flight")
+	fails(t, errorOf(room.Publish(ctx, nil)), ErrInvalid, "closed")
+	fails(t, errorOf(bus.Room(ctx, room.Subject())), ErrInvalid, "closed")
+	for _, err := range room.Messages(ctx) {
+		fails(t, err, ErrInvalid, "closed")
+	}
+}
+
+func TestBadInputChangesNothing(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	room := ok(bus.EnsureRoom(ctx, unique("bad.r")))
+	cancelled, cancel := context.WithCancel(ctx)
+	cancel()
+
+	err := errorOf(room.Publish(cancelled, []byte("never")))
+	same(t, "cancelled", errors.Is(err, context.Canceled) && errors.Is(err, ErrCancelled), true)
+	fails(t, errorOf(room.Publish(ctx, make([]byte, bodyBytesMax+1))), ErrInvalid, "1 MiB")
+	fails(t, errorOf(room.Publish(ctx, nil, WithHeader("a", "\xff"))), ErrInvalid, "UTF-8")
+	fails(t, errorOf(room.Publish(ctx, nil, ID(""))), ErrInvalid, "id")
+	fails(t, errorOf(bus.Room(ctx, "a..b")), ErrInvalid, "subject")
+	fails(t, errorOf(bus.Room(ctx, "no.such.room")), ErrRoomNotFound, "")
+	fails(t, errorOf(bus.EnsureRoom(ctx, room.Subject(), Plaintext())), ErrAlreadyExists, "different policy")
+	fails(t, room.AddMember(ctx, "admin", "owner"), ErrInvalid, "role")
+	same(t, "stored", texts(t, room), "")
+}
+
+func TestBadCredentialsAreExplainedAndNeverQuoted(t *testing.T) {
+	bundle := newUser("bob").bundle
+	exposed := filepath.Join(t.TempDir(), "bundle")
+	done(errors.Join(os.WriteFile(exposed, []byte(bundle), 0o600), os.Chmod(exposed, 0o644)))
+	for _, c := range []struct{ variable, value, says string }{
+		{"HOME", t.TempDir(), "no profile"},
+		{"UNIBUS_PROFILE", "missing", "profile list"},
+		{"UNIBUS_CREDENTIALS", "", "empty"},
+		{"UNIBUS_CREDENTIALS", bundle[:len(bundle)-8], "cut off"},
+		{"UNIBUS_CREDENTIALS_FILE", bundle, "does not belong there"},
+		{"UNIBUS_CREDENTIALS_FILE", exposed, "chmod 600"},
+		{"UNIBUS_CREDENTIALS_COMMAND", "exit 3", "exit status 3"},
+	} {
+		t.Run(c.says, func(t *testing.T) {
+			t.Setenv(c.variable, c.value)
+			err := errorOf(Connect(limited(t)))
+			fails(t, err, ErrInvalid, c.says)
+			same(t, "quotes the secret", strings.Contains(fmt.Sprint(err), bundle[30:60]), false)
+		})
+	}
+}

@@ -1,0 +1,492 @@
+package unibus
+
+// These tests alter the answers of a real node, as chaos/src/scenarios/{keyring_lies,signature_lies}.rs do for the
+// Rust SDK.
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"encoding/hex"
+	"errors"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/credentials"
+	"unibus/internal/e2e"
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// liar alters the answers to unary calls, and records the keyrings that the client sends.
+type liar struct {
+	mu   sync.Mutex
+	lies []func(any)
+	puts []*v1.PutKeyringRequest
+}
+
+func tell[T any](l *liar, lie func(T)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lies = append(l.lies, func(answer any) {
+		if answer, isMeant := answer.(T); isMeant {
+			lie(answer)
+		}
+	})
+}
+
+// beHonest ends all lies, and returns the keyrings that were sent meanwhile.
+func (l *liar) beHonest() []*v1.PutKeyringRequest {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	puts := l.puts
+	l.lies = nil
+	l.puts = nil
+	return puts
+}
+
+func (l *liar) option() ConnectOption {
+	intercept := func(
+		ctx context.Context, method string, request, answer any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		options ...grpc.CallOption,
+	) error {
+		err := invoke(ctx, method, request, answer, conn, options...)
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if put, isPut := request.(*v1.PutKeyringRequest); isPut {
+			l.puts = append(l.puts, put)
+		}
+		for _, lie := range l.lies {
+			if err == nil {
+				lie(answer)
+			}
+		}
+		return err
+	}
+	return func(o *connectOptions) { o.dial = append(o.dial, grpc.WithUnaryInterceptor(intercept)) }
+}
+
+var cast = sync.OnceValue(func() [3]user { return [3]user{newUser("alice"), newUser("bob"), newUser("eve")} })
+
+// scene has alice, to whom the node lies, and bob, a member of her room. Eve helps the node.
+type scene struct {
+	*testing.T
+	liar
+	ctx             context.Context
+	alice, bob, eve user
+	// room is alice's room on a connection without lies.
+	room *Room
+}
+
+func newScene(t *testing.T, options ...RoomOption) *scene {
+	users := cast()
+	s := &scene{T: t, ctx: limited(t), alice: users[0], bob: users[1], eve: users[2]}
+	s.room = s.create(unique("team.r"), options...)
+	return s
+}
+
+func (s *scene) create(subject string, options ...RoomOption) *Room {
+	room := ok(s.alice.connect(s.T).EnsureRoom(s.ctx, subject, options...))
+	done(room.AddMember(s.ctx, s.bob.name, RoleMember))
+	return room
+}
+
+// diskless starts a program of alice that has seen nothing.
+func (s *scene) diskless() *Bus { return s.alice.connect(s.T, s.option()) }
+
+// pinned returns ways to start programs of alice that know the room as it is now: by a disk and by a trust file.
+func (s *scene) pinned() []func() *Bus {
+	with := func(variable, value string) func() *Bus {
+		return func() *Bus {
+			s.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
+			s.Setenv(variable, value)
+			defer s.Setenv(variable, "")
+			return connect(s.T, s.option())
+		}
+	}
+	withDisk := with("UNIBUS_KEY_STORE", s.TempDir())
+	ok(s.attempt(withDisk()))
+	return []func() *Bus{withDisk, with("UNIBUS_TRUST", s.alice.ctl("trust", "export"))}
+}
+
+// attempt publishes under the current lies, and ends them.
+func (s *scene) attempt(program *Bus) ([]*v1.PutKeyringRequest, error) {
+	room, err := program.Room(s.ctx, s.room.Subject())
+	if err == nil {
+		_, err = room.Publish(s.ctx, []byte("for members alone"))
+	}
+	return s.beHonest(), err
+}
+
+func (s *scene) refuses(program *Bus, says string) {
+	s.Helper()
+	puts, err := s.attempt(program)
+	fails(s.T, err, ErrCorrupt, says)
+	same(s.T, "keyrings sent", len(puts), 0)
+}
+
+// said publishes with a new program, and returns the message as the node shows it.
+func (s *scene) said(by user, to *Room, text string) e2e.Entry {
+	sequence := ok(ok(by.connect(s.T).Room(s.ctx, to.Subject())).Publish(s.ctx, []byte(text))).Sequence
+	stored := ok(to.fetchRange(s.ctx, sequence, 1))[0].GetMessage()
+	return e2e.Entry{Room: to.id, Subject: to.Subject(), Sequence: sequence, Message: stored}
+}
+
+func (s *scene) reads(reader *e2e.Reader, e e2e.Entry, expected string) {
+	s.Helper()
+	opened := ok(reader.Open(s.ctx, e))
+	s.beHonest()
+	found := string(opened.Body)
+	if opened.Unreadable != nil {
+		found += opened.Unreadable.Refusal
+	}
+	same(s.T, "message", found, expected)
+}
+
+func altered(e e2e.Entry, change func(*e2e.Entry)) e2e.Entry {
+	e.Message = proto.CloneOf(e.Message)
+	change(&e)
+	return e
+}
+
+func sealOf(e e2e.Entry) *v1.SealedBody {
+	sealed := &v1.SealedBody{}
+	done(proto.Unmarshal(e.Message.Body, sealed))
+	return sealed
+}
+
+func resealed(e e2e.Entry, change func(*v1.SealedBody)) e2e.Entry {
+	sealed := sealOf(e)
+	change(sealed)
+	return altered(e, func(e *e2e.Entry) { e.Message.Body = signed.Encode(sealed) })
+}
+
+func (s *scene) keyringOf(e e2e.Entry) *v1.StoredKeyring {
+	request := &v1.GetKeyringRequest{Room: names.ByID(e.Room), KeyringId: sealOf(e).KeyringId}
+	return ok(v1.NewKeyringServiceClient(s.room.bus.conn).GetKeyring(s.ctx, request)).Keyring
+}
+
+func (s *scene) devicesOf(u user) *v1.GetDeviceListResponse {
+	return ok(v1.NewDeviceServiceClient(s.room.bus.conn).GetDeviceList(s.ctx, &v1.GetDeviceListRequest{User: u.name}))
+}
+
+func (s *scene) showBob(lie func(*v1.AudienceMember)) {
+	tell(&s.liar, func(answer *v1.GetAudienceResponse) {
+		for _, member := range answer.Members {
+			if member.User.Handle == s.bob.name {
+				lie(member)
+			}
+		}
+	})
+}
+
+// changeRoster makes every writer derive a new keyring.
+func (s *scene) changeRoster() {
+	done(s.room.AddMember(s.ctx, s.eve.name, RoleReader))
+	done(s.room.RemoveMember(s.ctx, s.eve.name))
+}
+
+func isWrapped(puts []*v1.PutKeyringRequest, device []byte) bool {
+	return slices.ContainsFunc(puts, func(put *v1.PutKeyringRequest) bool {
+		return slices.ContainsFunc(put.Wraps, func(wrap *v1.Wrap) bool { return bytes.Equal(wrap.To.DeviceId, device) })
+	})
+}
+
+// newBundle signs a device of a user with a user key and a Curve25519 key of the caller's choice.
+func (s *scene) newBundle(name string, userKey ed25519.PrivateKey, curveKey []byte) (*v1.Signed, []byte) {
+	key := ed25519.NewKeyFromSeed(signed.Random(32))
+	fingerprint := signed.Sum(signed.Public(userKey))
+	id := signed.ShortID(signed.Public(key), curveKey)
+	return s.room.bus.conn.Cluster().Sign(&v1.DeviceBundle{
+		User:               name,
+		UserKeyFingerprint: fingerprint[:],
+		DeviceId:           id,
+		Ed25519Key:         signed.Public(key),
+		Curve25519Key:      curveKey,
+		Kind:               v1.DeviceKind_DEVICE_KIND_SERVICE,
+	}, key, userKey), id
+}
+
+func (s *scene) listOf(userKey ed25519.PrivateKey, version uint64, bundles ...*v1.Signed) *v1.GetDeviceListResponse {
+	list := &v1.DeviceList{User: s.bob.name, Version: version}
+	for _, bundle := range bundles {
+		hash := signed.Sum(bundle.Payload)
+		list.BundleHashes = append(list.BundleHashes, hash[:])
+	}
+	document := s.room.bus.conn.Cluster().Sign(list, userKey)
+	return &v1.GetDeviceListResponse{UserKey: signed.Public(userKey), DeviceList: document, Bundles: bundles}
+}
+
+func TestAPlantedKeyringIsNotUsed(t *testing.T) {
+	s := newScene(t)
+	done(s.room.AddMember(s.ctx, s.eve.name, RoleMember))
+	message := s.said(s.eve, s.room, "from eve")
+	planted := s.keyringOf(message)
+	done(s.room.RemoveMember(s.ctx, s.eve.name))
+
+	tell(&s.liar, func(answer *v1.GetAudienceResponse) { answer.KeyringId = sealOf(message).KeyringId })
+	tell(&s.liar, func(answer *v1.GetKeyringResponse) { answer.Keyring = planted })
+	puts := ok(s.attempt(s.diskless()))
+	same(t, "own keyring", len(puts) == 1 && !proto.Equal(puts[0].Keyring, planted.Keyring), true)
+	same(t, "wrapped for eve", isWrapped(puts, message.Message.DeviceId), false)
+}
+
+func TestARevokedDeviceGetsNoKey(t *testing.T) {
+	s := newScene(t)
+	first := s.devicesOf(s.bob).Bundles[0]
+	s.bob.ctl("device", "add", "--out", filepath.Join(t.TempDir(), "laptop.identity"))
+	withLaptop := s.devicesOf(s.bob)
+	bundle := withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, func(b *v1.Signed) bool { return !proto.Equal(b, first) })]
+	laptop := &v1.DeviceBundle{}
+	done(signed.Peek(bundle, laptop))
+	message := s.said(s.alice, s.room, "to the laptop too")
+	known := s.keyringOf(message).Keyring
+	epoch := sealOf(message).Epoch
+	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+
+	// The node hides the epoch that the revocation began. Its state machine is honest, so only the requests tell.
+	tell(&s.liar, func(answer *v1.GetAudienceResponse) { answer.Epoch = epoch })
+	tell(&s.liar, func(page *v1.ReadRosterResponse) {
+		page.Bumps = slices.DeleteFunc(page.Bumps, func(bump *v1.EpochBump) bool { return bump.Epoch > epoch })
+	})
+	puts, _ := s.attempt(s.diskless())
+	same(t, "new secret", len(puts) > 0 && !proto.Equal(puts[0].Keyring, known), true)
+	same(t, "wrapped after a hidden bump", isWrapped(puts, laptop.DeviceId), false)
+
+	s.showBob(func(bob *v1.AudienceMember) { bob.Devices.Bundles = append(bob.Devices.Bundles, bundle) })
+	puts = ok(s.attempt(s.diskless()))
+	same(t, "unlisted bundle ignored", len(puts) > 0 && !isWrapped(puts, laptop.DeviceId), true)
+
+	for _, program := range s.pinned() {
+		s.showBob(func(bob *v1.AudienceMember) { bob.Devices = withLaptop })
+		s.refuses(program(), "was seen before")
+	}
+}
+
+func TestLiesAboutReadersAreRefused(t *testing.T) {
+	s := newScene(t)
+	mallory := ed25519.NewKeyFromSeed(signed.Random(32))
+	bundle, _ := s.newBundle(s.bob.name, mallory, signed.Random(32))
+	for _, c := range []struct {
+		lie  func(*v1.AudienceMember)
+		says string
+	}{
+		{func(bob *v1.AudienceMember) { bob.Devices = s.listOf(mallory, 1, bundle) }, "different key"},
+		{func(bob *v1.AudienceMember) {
+			bob.Devices = &v1.GetDeviceListResponse{UserKey: signed.Public(mallory)}
+		}, "different key"},
+		{func(bob *v1.AudienceMember) { bob.Devices.Bundles = append(bob.Devices.Bundles, bundle) }, "a node lies"},
+		{func(bob *v1.AudienceMember) { bob.Devices.Bundles[0].Payload = bundle.Payload }, "a node lies"},
+		{func(bob *v1.AudienceMember) { bob.Devices.Bundles = nil }, "left out a device"},
+		{func(bob *v1.AudienceMember) { bob.User = nil }, "left out the devices"},
+	} {
+		s.showBob(c.lie)
+		s.refuses(s.diskless(), c.says)
+	}
+}
+
+func TestAKeyOfLowOrderGetsNoWrap(t *testing.T) {
+	s := newScene(t)
+	bob := s.bob.connect(t).identity
+	weak, id := s.newBundle(s.bob.name, bob.UserSigner, make([]byte, 32))
+	s.showBob(func(shown *v1.AudienceMember) {
+		shown.Devices = s.listOf(bob.UserSigner, 99, append(shown.Devices.Bundles, weak)...)
+	})
+	puts := ok(s.attempt(s.diskless()))
+	same(t, "wraps", isWrapped(puts, bob.Device.DeviceId) && !isWrapped(puts, id), true)
+}
+
+func TestLiesAboutWraps(t *testing.T) {
+	s := newScene(t)
+	earlier := s.keyringOf(s.said(s.bob, s.room, "earlier"))
+	s.changeRoster()
+	message := s.said(s.bob, s.room, "later")
+	keys := s.diskless().keys
+	garbage := [][]byte{bytes.Repeat([]byte{3}, 250)}
+
+	tell(&s.liar, func(a *v1.GetKeyringResponse) {
+		a.Keyring.Wraps = slices.Concat(garbage, earlier.Wraps, a.Keyring.Wraps)
+	})
+	s.reads(keys.NewReader(), message, "later")
+	for _, wraps := range [][][]byte{nil, garbage, earlier.Wraps} {
+		tell(&s.liar, func(answer *v1.GetKeyringResponse) { answer.Keyring.Wraps = wraps })
+		s.reads(keys.NewReader(), message, "KEY_PENDING")
+	}
+	tell(&s.liar, func(answer *v1.GetKeyringResponse) { answer.Keyring = earlier })
+	s.reads(keys.NewReader(), message, "BAD_CERT")
+	s.reads(keys.NewReader(), resealed(message, func(b *v1.SealedBody) { b.KeyringId = nil }), "KEY_PENDING")
+}
+
+func TestLiesAboutTicketsAndMessages(t *testing.T) {
+	s := newScene(t)
+	elsewhere := s.create(unique("team.r"))
+	donors := []e2e.Entry{s.said(s.bob, elsewhere, "x"), s.said(s.alice, s.room, "x"), s.said(s.bob, s.room, "x")}
+	s.changeRoster()
+	message := s.said(s.bob, s.room, "true")
+	reader := s.diskless().keys.NewReader()
+
+	for _, donor := range donors {
+		s.reads(reader, donor, "x")
+		withTicket := resealed(message, func(b *v1.SealedBody) { b.Ticket = sealOf(donor).Ticket })
+		s.reads(reader, withTicket, "BAD_CERT")
+		s.reads(reader, resealed(withTicket, func(b *v1.SealedBody) { b.KeyringId = sealOf(donor).KeyringId }), "BAD_CERT")
+	}
+	s.reads(reader, message, "true")
+
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Sequence += 9 }), "REPLAY")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Message.Body = []byte("plain") }), "NOT_ENCRYPTED")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Message.User = s.alice.name }), "BAD_CERT")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Sequence = donors[2].Sequence }), "BAD_CERT")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Message.Headers = []*v1.Header{{Name: "a"}} }), "MISBOUND")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.IsEphemeral = true }), "MISBOUND")
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Subject = elsewhere.Subject() }), "MISBOUND")
+	s.reads(reader, resealed(message, func(b *v1.SealedBody) { b.Attached = []byte("more") }), "MISBOUND")
+	s.reads(reader, resealed(message, func(b *v1.SealedBody) { b.Ciphertext[10] ^= 1 }), "FORGED")
+}
+
+func TestLiesThatContradictPins(t *testing.T) {
+	s := newScene(t)
+	s.changeRoster()
+	eve := s.eve.connect(t)
+	event, actor, err := eve.keys.SignEvent(s.ctx, &v1.RosterEvent{
+		RoomId:                []byte(s.room.id),
+		Op:                    v1.RosterOp_ROSTER_OP_CREATE,
+		Subject:               s.room.Subject(),
+		SubjectUser:           s.eve.name,
+		SubjectKeyFingerprint: eve.identity.Device.UserKeyFingerprint,
+		Role:                  v1.RoomRole_ROOM_ROLE_ADMIN,
+		Policy:                s.room.info.Policy,
+	})
+	done(err)
+
+	// Each lie is told twice, because it must not change the pins.
+	for _, program := range slices.Repeat(s.pinned(), 2) {
+		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = []*v1.RosterEntry{{Event: event, Actor: actor}} })
+		s.refuses(program(), "creation")
+		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:len(page.Entries)-1] })
+		tell(&s.liar, func(listed *v1.ListRestoresResponse) {
+			listed.Notices = []*v1.RestoreNotice{{History: 1, LostUntilMs: 1 << 60, Signatures: [][]byte{{1}}}}
+		})
+		s.refuses(program(), "lacks a change")
+		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
+		s.refuses(program(), "the encrypted room")
+		ok(s.attempt(program()))
+	}
+}
+
+func TestARecreatedRoomIsAcceptedAndTheEarlierOneRefused(t *testing.T) {
+	s := newScene(t)
+	earlier := s.room
+	bob := s.bob.connect(t)
+	ok(bob.Room(s.ctx, earlier.Subject()))
+	done(earlier.RemoveMember(s.ctx, s.bob.name))
+	done(earlier.Remove(s.ctx))
+	s.room = s.create(earlier.Subject())
+	s.reads(bob.keys.NewReader(), s.said(s.alice, s.room, "later"), "later")
+
+	for _, program := range s.pinned() {
+		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room = proto.CloneOf(earlier.info) })
+		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:min(len(page.Entries), 2)] })
+		s.refuses(program(), "admin")
+		ok(s.attempt(program()))
+	}
+}
+
+func TestAnEncryptedRoomNeverSendsToItsPlaintextSuccessor(t *testing.T) {
+	s := newScene(t)
+	done(s.room.Remove(s.ctx))
+	successor := ok(s.room.bus.EnsureRoom(s.ctx, s.room.Subject(), Plaintext()))
+	err := errorOf(s.room.Publish(s.ctx, []byte("secret")))
+	same(t, "refused", errors.Is(err, ErrRoomClosed) || errors.Is(err, ErrRoomNotFound), true)
+	same(t, "stored", texts(t, successor), "")
+}
+
+func TestTheRulesOfATrustFileHold(t *testing.T) {
+	s := newScene(t)
+	t.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
+	const head = `{"format": "unibus.trust.v1", `
+	t.Setenv("UNIBUS_TRUST", head+`"encrypted": [{"filter": "team.>", "creators": ["`+strings.Repeat("0", 64)+`"]}]}`)
+	s.refuses(connect(t, s.option()), "does not allow")
+	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
+	s.refuses(connect(t, s.option()), "requires encryption")
+
+	t.Setenv("UNIBUS_TRUST", head+`"cluster": "`+strings.Repeat("0", 32)+`"}`)
+	fails(t, errorOf(Connect(s.ctx)), ErrCorrupt, "is for cluster")
+	t.Setenv("UNIBUS_TRUST", head+`"encrypt": []}`)
+	fails(t, errorOf(Connect(s.ctx)), ErrInvalid, "trust file")
+}
+
+func TestAReaderOfLettersIsSentOne(t *testing.T) {
+	s := newScene(t)
+	carol := newUser("carol")
+	done(s.room.AddMember(s.ctx, carol.name, RoleReader))
+	t.Setenv("UNIBUS_KEY_STORE", t.TempDir())
+	carol.ctl("sub", s.room.Subject(), "--from", "earliest", "--until-end")
+	keys := v1.NewKeyServiceClient(carol.connect(t).Conn())
+	ok(keys.PublishKeys(s.ctx, &v1.PublishKeysRequest{}))
+
+	message := s.said(s.alice, s.room, "in both ways")
+	s.reads(s.bob.connect(t).keys.NewReader(), message, "in both ways")
+	same(t, "letters", len(ok(keys.ReadMailbox(s.ctx, &v1.ReadMailboxRequest{})).Mail), 1)
+}
+
+func TestLiesAboutSignedMessages(t *testing.T) {
+	s := newScene(t, Plaintext(), Signed())
+	elsewhere := s.said(s.bob, s.create(unique("team.r"), Plaintext(), Signed()), "elsewhere")
+	carol := newUser("carol")
+	done(s.room.AddMember(s.ctx, carol.name, RoleReader))
+	message := s.said(s.bob, s.room, "1.4.2")
+	reader := s.diskless().keys.NewReader()
+	s.reads(reader, message, "1.4.2")
+
+	added := &v1.Header{Name: "urgent", Value: "yes"}
+	for _, lie := range []func(*e2e.Entry){
+		func(e *e2e.Entry) { e.Message.Headers = nil },
+		func(e *e2e.Entry) { e.Message.Body = []byte("6.6.6") },
+		func(e *e2e.Entry) { e.Message.Headers = slices.Insert(e.Message.Headers, 0, added) },
+		func(e *e2e.Entry) { e.Message.Headers = append(e.Message.Headers, added) },
+		func(e *e2e.Entry) { e.Message.User = s.alice.name },
+		func(e *e2e.Entry) { e.Message = elsewhere.Message },
+		func(e *e2e.Entry) { e.IsEphemeral = true },
+	} {
+		s.reads(reader, altered(message, lie), "FORGED")
+	}
+	s.reads(reader, altered(message, func(e *e2e.Entry) { e.Sequence = 99 }), "REPLAY")
+
+	// A stranger, a reader, and another key under a member's name all sign validly.
+	impostor := *s.eve.connect(t).identity
+	impostor.Device = proto.CloneOf(impostor.Device)
+	impostor.Device.User = s.bob.name
+	for _, signer := range []*signed.Identity{s.eve.connect(t).identity, carol.connect(t).identity, &impostor} {
+		keys := ok(e2e.New(nil, s.room.bus.conn.Cluster(), &credentials.Credentials{Identity: signer}, &e2e.Trust{}))
+		s.reads(reader, altered(message, func(e *e2e.Entry) {
+			e.Message.User = signer.Device.User
+			e.Message.DeviceId = signer.Device.DeviceId
+			e.Message.Headers = keys.NewSigner(e.Room).Sign(nil, e.Message.Body)
+		}), "GHOST_SENDER")
+	}
+	s.reads(reader, message, "1.4.2")
+}
+
+func TestLiesAboutASignedRoom(t *testing.T) {
+	s := newScene(t, Plaintext(), Signed())
+	stripped := altered(s.said(s.bob, s.room, "1.4.2"), func(e *e2e.Entry) { e.Message.Headers = nil })
+	plain := s.create(unique("team.r"), Plaintext())
+	for _, program := range s.pinned() {
+		redirected := altered(stripped, func(e *e2e.Entry) { e.Room = plain.id })
+		fails(t, errorOf(program().keys.NewReader().Open(s.ctx, redirected)), ErrCorrupt, "the signed room")
+		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Sign = false })
+		fails(t, errorOf(program().keys.NewReader().Open(s.ctx, stripped)), ErrCorrupt, "the signed room")
+		s.beHonest()
+	}
+
+	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Sign = false })
+	fails(t, errorOf(s.attempt(s.diskless())), ErrInvalid, "signature")
+}
