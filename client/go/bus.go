@@ -139,7 +139,7 @@ func (b *Bus) Close(ctx context.Context) error {
 		unanswered += room.publisher.Drain(ctx)
 	}
 	if unanswered > 0 {
-		return fault.New(fault.OutcomeUnknown, "close: %d messages have no answer, and may be stored or not", unanswered)
+		return fault.New(fault.OutcomeUnknown, "close: %d messages are unanswered, and may be stored", unanswered)
 	}
 	return nil
 }
@@ -155,7 +155,8 @@ func checkFilter(filter string) error {
 	if names.IsFilter(filter) {
 		return nil
 	}
-	return fault.New(fault.Invalid, "filter %.80q: expected a subject, with * for a token or a last > for the rest", filter)
+	const problem = "filter %.80q: expected a subject, with * for a token or a last > for the rest"
+	return fault.New(fault.Invalid, problem, filter)
 }
 
 func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {

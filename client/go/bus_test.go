@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -130,7 +131,7 @@ func TestEarlierMessagesAreUnreadableUnlessShared(t *testing.T) {
 	}
 }
 
-func TestAMemberReadsWhatWasSentBeforeTheirFirstSignIn(t *testing.T) {
+func TestASealedIdentityReadsWhatWasSentBeforeItsFirstSignIn(t *testing.T) {
 	ctx := limited(t)
 	dir := t.TempDir()
 	name := unique("carol")
@@ -140,8 +141,17 @@ func TestAMemberReadsWhatWasSentBeforeTheirFirstSignIn(t *testing.T) {
 	done(room.AddMember(ctx, name, RoleReader))
 	ok(room.Publish(ctx, []byte("welcome")))
 
+	identity := filepath.Join(dir, name+".identity")
+	passphrase := filepath.Join(dir, "passphrase")
+	done(os.WriteFile(passphrase, []byte("correct horse battery\n"), 0o600))
+	t.Setenv("UNIBUS_PASSPHRASE_FILE", passphrase)
+	seal := exec.Command(filepath.Join(bin, "unibusctl"), "identity", "seal", identity)
+	seal.Stdin = bytes.NewReader(ok(os.ReadFile(passphrase)))
+	done(seal.Run())
+	same(t, "sealed", bytes.Contains(ok(os.ReadFile(identity)), []byte("argon2id")), true)
+
 	t.Setenv("UNIBUS_CREDENTIALS", newUser("other").bundle)
-	t.Setenv("UNIBUS_IDENTITY_FILE", filepath.Join(dir, name+".identity"))
+	t.Setenv("UNIBUS_IDENTITY_FILE", identity)
 	same(t, "carol reads", texts(t, ok(connect(t).Room(ctx, room.Subject()))), "welcome")
 }
 

@@ -35,7 +35,8 @@ func withNode(m *testing.M) error {
 	}
 	defer os.RemoveAll(home)
 	for _, entry := range os.Environ() {
-		if name, _, _ := strings.Cut(entry, "="); strings.HasPrefix(name, "UNIBUS_") || strings.HasPrefix(name, "XDG_") {
+		name, _, _ := strings.Cut(entry, "=")
+		if strings.HasPrefix(name, "UNIBUS_") || strings.HasPrefix(name, "XDG_") {
 			os.Unsetenv(name)
 		}
 	}

@@ -63,9 +63,14 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 		return File{}, err
 	}
 	if !r.info.Policy.Persist || !utf8.ValidString(name) {
-		return File{}, fault.New(fault.Invalid, "put %.80q: expected a name in UTF-8 and a room that stores messages", name)
+		const problem = "put %.80q: expected a name in UTF-8 and a room that stores messages"
+		return File{}, fault.New(fault.Invalid, problem, name)
 	}
-	blob := &v1.Blob{Name: name, Key: signed.Random(chacha20poly1305.KeySize), NoncePrefix: signed.Random(noncePrefixBytes)}
+	blob := &v1.Blob{
+		Name:        name,
+		Key:         signed.Random(chacha20poly1305.KeySize),
+		NoncePrefix: signed.Random(noncePrefixBytes),
+	}
 	if err := r.putParts(ctx, blob, bufio.NewReader(content)); err != nil {
 		return File{}, err
 	}

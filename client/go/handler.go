@@ -74,7 +74,8 @@ func (b *Bus) handle(
 		result := outcome{reason: "the handler panicked"}
 		defer func() {
 			if value := recover(); value != nil {
-				slog.Error("unibus: a handler panicked", "message", m.String(), "panic", value, "stack", string(debug.Stack()))
+				stack := string(debug.Stack())
+				slog.Error("unibus: a handler panicked", "message", m.String(), "panic", value, "stack", stack)
 			}
 			done <- result
 		}()

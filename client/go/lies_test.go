@@ -11,6 +11,7 @@ import (
 	"errors"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -21,6 +22,7 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/e2e"
 	"unibus/internal/names"
+	"unibus/internal/publish"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -243,7 +245,8 @@ func TestARevokedDeviceGetsNoKey(t *testing.T) {
 	first := s.devicesOf(s.bob).Bundles[0]
 	s.bob.ctl("device", "add", "--out", filepath.Join(t.TempDir(), "laptop.identity"))
 	withLaptop := s.devicesOf(s.bob)
-	bundle := withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, func(b *v1.Signed) bool { return !proto.Equal(b, first) })]
+	isNew := func(bundle *v1.Signed) bool { return !proto.Equal(bundle, first) }
+	bundle := withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, isNew)]
 	laptop := &v1.DeviceBundle{}
 	done(signed.Peek(bundle, laptop))
 	message := s.said(s.alice, s.room, "to the laptop too")
@@ -292,6 +295,30 @@ func TestLiesAboutReadersAreRefused(t *testing.T) {
 	}
 }
 
+func TestAReplacedUserKeyGetsNothingUntilTheRoomSignsIt(t *testing.T) {
+	s := newScene(t)
+	s.bob = newUser("bob")
+	done(s.room.AddMember(s.ctx, s.bob.name, RoleMember))
+	programs := s.pinned()
+	dir := t.TempDir()
+	t.Setenv("UNIBUS_PROFILE", "dev")
+	user{}.ctl("identity", "new", s.bob.name, "--out", dir)
+	user{}.ctl("user", "rekey", s.bob.name, "--key", filepath.Join(dir, s.bob.name+".pub"), "--yes")
+	t.Setenv("UNIBUS_PROFILE", "")
+	newKey := signed.ShortID(s.devicesOf(s.bob).UserKey)
+
+	puts := ok(s.attempt(programs[0]()))
+	same(t, "others are served without bob", len(puts) == 1 && !isWrapped(puts, newKey), true)
+	s.showBob(func(bob *v1.AudienceMember) { bob.User.KeyChange.Change.Signatures[0].Signature[40] ^= 1 })
+	s.refuses(programs[1](), "different key")
+
+	done(s.room.RemoveMember(s.ctx, s.bob.name))
+	t.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
+	done(ok(connect(t).Room(s.ctx, s.room.Subject())).AddMember(s.ctx, s.bob.name, RoleMember))
+	same(t, "wrapped once signed", isWrapped(ok(s.attempt(programs[0]())), newKey), true)
+	ok(s.attempt(programs[1]()))
+}
+
 func TestAKeyOfLowOrderGetsNoWrap(t *testing.T) {
 	s := newScene(t)
 	bob := s.bob.connect(t).identity
@@ -336,7 +363,8 @@ func TestLiesAboutTicketsAndMessages(t *testing.T) {
 		s.reads(reader, donor, "x")
 		withTicket := resealed(message, func(b *v1.SealedBody) { b.Ticket = sealOf(donor).Ticket })
 		s.reads(reader, withTicket, "BAD_CERT")
-		s.reads(reader, resealed(withTicket, func(b *v1.SealedBody) { b.KeyringId = sealOf(donor).KeyringId }), "BAD_CERT")
+		withBoth := resealed(withTicket, func(b *v1.SealedBody) { b.KeyringId = sealOf(donor).KeyringId })
+		s.reads(reader, withBoth, "BAD_CERT")
 	}
 	s.reads(reader, message, "true")
 
@@ -365,10 +393,11 @@ func TestLiesThatContradictPins(t *testing.T) {
 		Policy:                s.room.info.Policy,
 	})
 	done(err)
+	invented := []*v1.RosterEntry{{Event: event, Actor: actor}}
 
 	// Each lie is told twice, because it must not change the pins.
 	for _, program := range slices.Repeat(s.pinned(), 2) {
-		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = []*v1.RosterEntry{{Event: event, Actor: actor}} })
+		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = invented })
 		s.refuses(program(), "creation")
 		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:len(page.Entries)-1] })
 		tell(&s.liar, func(listed *v1.ListRestoresResponse) {
@@ -434,7 +463,20 @@ func TestAReaderOfLettersIsSentOne(t *testing.T) {
 
 	message := s.said(s.alice, s.room, "in both ways")
 	s.reads(s.bob.connect(t).keys.NewReader(), message, "in both ways")
-	same(t, "letters", len(ok(keys.ReadMailbox(s.ctx, &v1.ReadMailboxRequest{})).Mail), 1)
+
+	// Without its keyring, as an older client decodes it, a message opens only with the key from the letter.
+	writer := ok(s.room.bus.keys.NewWriter(s.ctx, s.room.id))
+	body, _, err := writer.Seal(nil, []byte("by letter"))
+	message.Message.Body = ok(body, err)
+	stripped := resealed(message, func(b *v1.SealedBody) {
+		b.KeyringId = nil
+		b.Ticket = nil
+	})
+	verbatim := publish.New(s.room.bus.conn, s.room.bus.keys, s.room.info, e2e.Plaintext)
+	sent := &publish.Message{Body: stripped.Message.Body}
+	done(verbatim.Enqueue(s.ctx, sent))
+	sequence := strconv.FormatUint(ok((&Pending{sent}).Wait(s.ctx)).Sequence, 10)
+	same(t, "Rust reads", carol.ctl("sub", s.room.Subject(), "--from", sequence, "--until-end", "--raw"), "by letter")
 }
 
 func TestLiesAboutSignedMessages(t *testing.T) {

@@ -122,7 +122,13 @@ func (b *Bus) receive(
 	if !isEphemeral {
 		m.Sequence = delivery.Sequence
 	}
-	entry := e2e.Entry{Room: m.room, Subject: m.Subject, Sequence: m.Sequence, IsEphemeral: isEphemeral, Message: stored}
+	entry := e2e.Entry{
+		Room:        m.room,
+		Subject:     m.Subject,
+		Sequence:    m.Sequence,
+		IsEphemeral: isEphemeral,
+		Message:     stored,
+	}
 	opened, err := reader.Open(ctx, entry)
 	if fault.IsGone(err) {
 		// The loss of one room must not end a subscription to many.

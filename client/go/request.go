@@ -113,7 +113,8 @@ func (l *line) hear(kind, id string, m *Message) {
 	case kind == offerHeader && c.offer == nil:
 		c.offer = m
 		c.heard <- m
-	case kind == replyHeader && c.offer != nil && m.device == c.offer.device && bytes.Equal(m.producer, c.offer.producer):
+	case kind != replyHeader || c.offer == nil:
+	case m.device == c.offer.device && bytes.Equal(m.producer, c.offer.producer):
 		c.heard <- m
 		delete(l.calls, id)
 	}
@@ -184,7 +185,8 @@ func (r *Room) checkNoConsumers(ctx context.Context) error {
 		return err
 	}
 	const problem = "request to %s: the room has consumers, which would get the request and its reply as jobs"
-	return fault.Advise(fault.New(fault.Invalid, problem, r.Subject()), "use an ephemeral room, or one without consumers")
+	const remedy = "use an ephemeral room, or one without consumers"
+	return fault.Advise(fault.New(fault.Invalid, problem, r.Subject()), remedy)
 }
 
 // Request asks one free service of the room, and waits for its answer until the context's deadline, or for 30 seconds
@@ -217,8 +219,8 @@ func (r *Room) Request(ctx context.Context, body []byte, options ...PublishOptio
 		})
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
-		busy := fault.Because(fault.New(fault.Overloaded, "request to %s: no service was free in time", r.Subject()), err)
-		return nil, fault.Advise(busy, "start a service in the room, or allow more time")
+		busy := fault.New(fault.Overloaded, "request to %s: no service was free in time", r.Subject())
+		return nil, fault.Advise(fault.Because(busy, err), "start a service in the room, or allow more time")
 	} else if err != nil {
 		return nil, err
 	}
@@ -240,7 +242,9 @@ func (r *Room) Request(ctx context.Context, body []byte, options ...PublishOptio
 }
 
 // repeat sends a step at doubling intervals until its answer arrives.
-func (l *line) repeat(ctx context.Context, c *call, pause, pauseMax time.Duration, send func() error) (*Message, error) {
+func (l *line) repeat(
+	ctx context.Context, c *call, pause, pauseMax time.Duration, send func() error,
+) (*Message, error) {
 	for ; ; pause = min(2*pause, pauseMax) {
 		begun := time.Now()
 		if err := send(); err != nil {

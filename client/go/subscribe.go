@@ -71,7 +71,9 @@ func (r *Room) Messages(ctx context.Context, options ...ReadOption) iter.Seq2[*M
 	return r.bus.subscribe(ctx, r.Subject(), r, options)
 }
 
-func (b *Bus) subscribe(ctx context.Context, filter string, only *Room, options []ReadOption) iter.Seq2[*Message, error] {
+func (b *Bus) subscribe(
+	ctx context.Context, filter string, only *Room, options []ReadOption,
+) iter.Seq2[*Message, error] {
 	return func(yield func(*Message, error) bool) {
 		s := &subscription{
 			readOptions: apply(readOptions{start: latest}, options),
@@ -346,7 +348,8 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 }
 
 func nameOf(delivery *v1.Delivery) ephemeralName {
-	return ephemeralName{string(delivery.GetMessage().GetProducerId()), delivery.GetMessage().GetNumber(), delivery.TimeMs}
+	message := delivery.GetMessage()
+	return ephemeralName{string(message.GetProducerId()), message.GetNumber(), delivery.TimeMs}
 }
 
 // open returns nil for an entry that is not a message.
@@ -364,5 +367,6 @@ func (s *subscription) open(
 		}
 		return nil, nil
 	}
-	return nil, fault.New(fault.VersionSkew, "read %s: entry %d is of an unknown kind", batch.Subject, delivery.Sequence)
+	const problem = "read %s: entry %d is of an unknown kind"
+	return nil, fault.New(fault.VersionSkew, problem, batch.Subject, delivery.Sequence)
 }

@@ -1,6 +1,7 @@
 package unibus
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -71,7 +72,9 @@ func (b *Bus) Consumer(filter, name string, options ...ConsumerOption) *Consumer
 // The worker extends the lease of a job while its handler runs, and outlasts outages of the cluster.
 //
 // When the context ends, Run takes no more jobs, waits for the running handlers and returns nil.
-func (c *Consumer) Run(ctx context.Context, handler func(context.Context, *Message) error, options ...WorkOption) error {
+func (c *Consumer) Run(
+	ctx context.Context, handler func(context.Context, *Message) error, options ...WorkOption,
+) error {
 	o, err := workOptionsOf(options)
 	if err != nil {
 		return err
@@ -128,8 +131,8 @@ func (w *worker) create(ctx context.Context) (err error) {
 	if !isShared {
 		name = owner
 	}
-	if err := errors.Join(checkFilter(w.filter), checkName("consumer", owner), checkName("consumer", name)); err != nil {
-		return fault.Of(err)
+	if err := cmp.Or(checkFilter(w.filter), checkName("consumer", owner), checkName("consumer", name)); err != nil {
+		return err
 	}
 	if w.ackWait < 0 || w.retryPause < 0 || w.deliveriesMax < 0 {
 		return fault.New(fault.Invalid, "consumer %s: found a negative setting, expected positive ones", w.name)
@@ -241,7 +244,7 @@ func (w *worker) fetch(ctx context.Context, room string, waitMs uint64) (int, er
 		return 0, err
 	}
 	if string(answer.Batch.RoomId) != room || len(deliveries) > free || len(answer.Deliveries) != len(deliveries) {
-		return 0, fault.New(fault.Corrupt, "fetch from %s: a node has delivered other jobs than were requested", w.filter)
+		return 0, fault.New(fault.Corrupt, "fetch from %s: a node has delivered the wrong jobs", w.filter)
 	}
 	if err := checkBatch(w.filter, answer.Batch); err != nil {
 		return 0, err

@@ -314,7 +314,9 @@ func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
 		return err
 	}
 	consumer := bus.Consumer(q.Filter, q.Consumer,
-		unibus.AckWait(q.AckWait.duration()), unibus.RetryPause(q.Retry.duration()), unibus.DeliveriesMax(q.DeliveriesMax))
+		unibus.AckWait(q.AckWait.duration()),
+		unibus.RetryPause(q.Retry.duration()),
+		unibus.DeliveriesMax(q.DeliveriesMax))
 	return consumer.Run(ctx, handle, unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration()))
 }
 

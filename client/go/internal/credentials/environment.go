@@ -81,7 +81,11 @@ func fromVariables(ctx context.Context) (*Credentials, error) {
 		}
 	}
 
-	parts := map[string]*string{identityVariable: &content.Identity, caVariable: &content.CA, trustVariable: &content.Trust}
+	parts := map[string]*string{
+		identityVariable: &content.Identity,
+		caVariable:       &content.CA,
+		trustVariable:    &content.Trust,
+	}
 	for variable, part := range parts {
 		if given[variable] != "" {
 			*part = given[variable]
@@ -181,7 +185,8 @@ func run(ctx context.Context, line string) (string, error) {
 	command.WaitDelay = time.Second
 	// A command that calls unibusctl would otherwise start itself again.
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool {
-		return slices.ContainsFunc(variables, func(name string) bool { return strings.HasPrefix(entry, name+"_COMMAND=") })
+		variable, _, isCommand := strings.Cut(entry, "_COMMAND=")
+		return isCommand && slices.Contains(variables, variable)
 	})
 	if err := command.Run(); err != nil {
 		return "", fmt.Errorf("the command failed: %w", errors.Join(err, ctx.Err()))

@@ -100,7 +100,11 @@ func (k *Keys) readAudience(ctx context.Context, room string) (*audience, error)
 
 // fetchAudience reads all pages, and returns nil if one of them belongs to another state than the roster.
 func (k *Keys) fetchAudience(ctx context.Context, r *roster) (*v1.GetAudienceResponse, error) {
-	request := &v1.GetAudienceRequest{Room: names.ByID(r.room), FromHeight: uint64(len(r.events)), FromEpoch: r.nextBump()}
+	request := &v1.GetAudienceRequest{
+		Room:       names.ByID(r.room),
+		FromHeight: uint64(len(r.events)),
+		FromEpoch:  r.nextBump(),
+	}
 	var first *v1.GetAudienceResponse
 	for {
 		page, err := v1.NewKeyringServiceClient(k.conn).GetAudience(ctx, request)

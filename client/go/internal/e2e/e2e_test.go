@@ -93,8 +93,8 @@ func (w *world) user(name string) *Keys {
 }
 
 func about(op v1.RosterOp, user *Keys, role v1.RoomRole) *v1.RosterEvent {
-	device := user.identity.Device
-	return &v1.RosterEvent{Op: op, SubjectUser: device.User, SubjectKeyFingerprint: device.UserKeyFingerprint, Role: role}
+	d := user.identity.Device
+	return &v1.RosterEvent{Op: op, SubjectUser: d.User, SubjectKeyFingerprint: d.UserKeyFingerprint, Role: role}
 }
 
 func (w *world) head() []byte {
@@ -120,7 +120,8 @@ func (w *world) add(actor *Keys, given *v1.RosterEvent, cosigners ...ed25519.Pri
 		w.epoch++
 	}
 	event := cluster.Sign(e, append(cosigners, actor.identity.Signer)...)
-	w.entries = append(w.entries, &v1.RosterEntry{Event: event, Actor: actor.proof, Sequence: uint64(10 * len(w.entries))})
+	entry := &v1.RosterEntry{Event: event, Actor: actor.proof, Sequence: uint64(10 * len(w.entries))}
+	w.entries = append(w.entries, entry)
 }
 
 func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...grpc.CallOption) error {
@@ -192,21 +193,21 @@ func TestInvalidRosterEventsAreRefused(t *testing.T) {
 		w.add(actor, e)
 	}
 	for name, lie := range map[string]func(*world){
-		"by a member":           func(w *world) { addEve(w, w.bob, nil) },
-		"by a stranger":         func(w *world) { addEve(w, w.eve, nil) },
-		"by another key":        func(w *world) { addEve(w, w.user("alice"), nil) },
-		"in an admin's name":    func(w *world) { addEve(w, w.eve, &v1.RosterEvent{ActorUser: "alice"}) },
-		"of another room":       func(w *world) { addEve(w, w.alice, &v1.RosterEvent{RoomId: signed.Random(16)}) },
-		"at another height":     func(w *world) { addEve(w, w.alice, &v1.RosterEvent{Height: 7}) },
-		"of another chain":      func(w *world) { addEve(w, w.alice, &v1.RosterEvent{PreviousHash: signed.Random(32)}) },
-		"with a policy":         func(w *world) { addEve(w, w.alice, &v1.RosterEvent{Policy: &v1.RoomPolicy{}}) },
-		"a member again":        func(w *world) { w.add(w.alice, about(add, w.user("bob"), memberRole)) },
-		"the last admin":        func(w *world) { w.add(w.alice, about(remove, w.alice, noRole)) },
-		"leaving for another":   func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_LEAVE, w.bob, noRole)) },
-		"a second creation":     func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_CREATE, w.eve, adminRole)) },
-		"an altered signature":  func(w *world) { w.entries[1].Event.Signatures[0].Signature[40] ^= 1 },
-		"an event out of place": func(w *world) { w.entries[1].Sequence = 0 },
-		"no creation":           func(w *world) { w.entries = nil },
+		"by a member":     func(w *world) { addEve(w, w.bob, nil) },
+		"by a stranger":   func(w *world) { addEve(w, w.eve, nil) },
+		"by another key":  func(w *world) { addEve(w, w.user("alice"), nil) },
+		"in alice's name": func(w *world) { addEve(w, w.eve, &v1.RosterEvent{ActorUser: "alice"}) },
+		"of another room": func(w *world) { addEve(w, w.alice, &v1.RosterEvent{RoomId: signed.Random(16)}) },
+		"at height 7":     func(w *world) { addEve(w, w.alice, &v1.RosterEvent{Height: 7}) },
+		"another chain":   func(w *world) { addEve(w, w.alice, &v1.RosterEvent{PreviousHash: signed.Random(32)}) },
+		"with a policy":   func(w *world) { addEve(w, w.alice, &v1.RosterEvent{Policy: &v1.RoomPolicy{}}) },
+		"a member again":  func(w *world) { w.add(w.alice, about(add, w.user("bob"), memberRole)) },
+		"the last admin":  func(w *world) { w.add(w.alice, about(remove, w.alice, noRole)) },
+		"leaving for bob": func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_LEAVE, w.bob, noRole)) },
+		"a new creation":  func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_CREATE, w.eve, adminRole)) },
+		"altered":         func(w *world) { w.entries[1].Event.Signatures[0].Signature[40] ^= 1 },
+		"out of place":    func(w *world) { w.entries[1].Sequence = 0 },
+		"no creation":     func(w *world) { w.entries = nil },
 		"decryption": func(w *world) {
 			w.add(w.alice, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_POLICY, Policy: &v1.RoomPolicy{Persist: true}})
 		},

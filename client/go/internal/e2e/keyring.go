@@ -141,7 +141,8 @@ func (r *keyring) openTicket(cluster signed.Cluster, sessionID, ticket []byte) *
 	if len(ticket) < nonceBytes {
 		return nil
 	}
-	plaintext, err := r.ticketCipher().Open(nil, ticket[:nonceBytes], ticket[nonceBytes:], slices.Concat(r.id[:], sessionID))
+	associated := slices.Concat(r.id[:], sessionID)
+	plaintext, err := r.ticketCipher().Open(nil, ticket[:nonceBytes], ticket[nonceBytes:], associated)
 	key := &v1.SessionKey{}
 	cert := &v1.SessionCert{}
 	if err != nil || proto.Unmarshal(plaintext, key) != nil || cluster.Verify(key.Cert, cert, r.deviceKey) != nil {

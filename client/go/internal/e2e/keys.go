@@ -354,7 +354,8 @@ func (k *Keys) isReplaced(ctx context.Context, subject, old, successor string) (
 	}
 
 	notices, err := k.notices(ctx)
-	notices = slices.DeleteFunc(notices, func(n *v1.RestoreNotice) bool { return !isInPeriod(n, pin.Lineage.CreatedMs) })
+	isUnrelated := func(notice *v1.RestoreNotice) bool { return !isInPeriod(notice, pin.Lineage.CreatedMs) }
+	notices = slices.DeleteFunc(notices, isUnrelated)
 	return len(pin.Anchors) > 0 && len(pin.Anchors.release(notices)) == 0, err
 }
 

@@ -181,7 +181,8 @@ func (w *Writer) IsCurrent() bool {
 	if now-w.comparedMs >= comparePinsEveryMs {
 		w.comparedMs = now
 		var pin roomPin
-		if _, err := w.keys.pins.load(roomRecord(made.room), &pin); err != nil || pin.Anchors.pin().Hash != made.anchor {
+		_, err := w.keys.pins.load(roomRecord(made.room), &pin)
+		if err != nil || pin.Anchors.pin().Hash != made.anchor {
 			w.untilMs = 0
 		}
 	}
