@@ -169,7 +169,10 @@ impl Forwarders {
         }
         for forward in wanted {
             if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_ending.borrow()) {
+                let is_same = |earlier: &Forward| earlier.name == forward.name && earlier.room == forward.room;
+                let earlier = self.0.iter().find(|(earlier, _)| is_same(&earlier.forward));
                 let forwarder = Arc::new(Forwarder {
+                    position: earlier.map(|(earlier, _)| earlier.position.clone()).unwrap_or_default(),
                     forward: forward.clone(),
                     gate: gate.clone(),
                     is_ending: watch::Sender::new(false),
@@ -197,6 +200,8 @@ struct Forwarder {
     gate: Arc<Gate>,
     is_ending: watch::Sender<bool>,
     progress: Mutex<Progress>,
+    /// The place at which the consumer is created again if it disappears. A changed forward inherits it.
+    position: Arc<Mutex<Option<Position>>>,
 }
 
 /// The state of the current message, which outlasts fetching that message again.
@@ -209,8 +214,6 @@ struct Progress {
     failures: u32,
     /// The receiver has answered 410.
     is_gone: bool,
-    /// The place at which the consumer is created again if it disappears.
-    position: Option<Position>,
     /// The highest sequence of which the log has said that it cannot be decrypted.
     undecryptable: Sequence,
 }
@@ -339,8 +342,7 @@ impl Forwarder {
         let current = bus.room_by_id(room).await.during(&step)?;
         let sequence = Sequence(consumer.acked_to);
         let time_ms = if consumer.oldest_ms > 0 { consumer.oldest_ms } else { now_ms() };
-        let earlier =
-            self.progress.lock().position.replace(Position { room, history: current.history, sequence, time_ms });
+        let earlier = self.position.lock().replace(Position { room, history: current.history, sequence, time_ms });
         if known.is_none() && earlier.is_none() && current.history != 0 && consumer.acked_to > current.floor + 1 {
             self.log(format!(
                 "it has no consumer in this restored cluster, so it begins at {subject}/{sequence}; to post earlier \
@@ -352,7 +354,7 @@ impl Forwarder {
 
     /// Creates a consumer that was removed, or lost in a restore, at the place that this forwarder had reached.
     async fn recreate(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
-        let Some(position) = self.progress.lock().position else { return Ok(()) };
+        let Some(position) = *self.position.lock() else { return Ok(()) };
         let bus = &self.gate.bus;
         let room = match bus.room_by_id(position.room).await {
             Err(error) if !error.is_transient() => return Ok(()),
@@ -369,7 +371,7 @@ impl Forwarder {
 
     /// Records that all messages before this sequence are posted.
     fn note_position(&self, sequence: Sequence, time_ms: u64) {
-        if let Some(position) = &mut self.progress.lock().position {
+        if let Some(position) = &mut *self.position.lock() {
             *position = Position { sequence, time_ms, ..*position };
         }
     }

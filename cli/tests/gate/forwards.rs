@@ -222,6 +222,19 @@ fn a_forward_whose_consumer_is_removed_goes_on_at_its_place() {
 }
 
 #[test]
+fn a_changed_forward_inherits_the_place_of_a_removed_consumer() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["410 Gone"]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+    node.ok("pub ops.alerts one && u pub ops.alerts two");
+    gate.logs("410 Gone");
+
+    node.ok("consumer remove ops.alerts gate-a --yes && sed -i s,/chat,/talk, gate.toml");
+
+    assert_eq!(receiver.bodies(), ["one", "one", "two"]);
+}
+
+#[test]
 fn a_forward_that_is_added_without_its_secret_keeps_its_messages() {
     let node = node_with_room();
     let receiver = Receiver::start(&[]);
