@@ -28,13 +28,11 @@ fn trouble(error: &Error) -> Option<(PathBuf, Option<io::Error>)> {
 /// Warns root in another user's home directory, as under `sudo -E`: that user could not open the files that it creates.
 pub fn warn_of_foreign_home(out: Output) {
     let Some(dir) = data_dir().filter(|_| rustix::process::geteuid().is_root()) else { return };
-    let owner = dir.ancestors().find_map(|dir| fs::metadata(dir).ok()).map_or(0, |found| found.uid());
-    if owner != 0 {
-        let dir = dir.display();
-        out.talk(format!(
-            "warning: root keeps keys in {dir}, which is user {owner}'s; afterwards run: chown -R {owner} '{dir}'"
-        ));
-    }
+    let owner_of = |path: &Path| fs::metadata(path).map_or(0, |found| found.uid());
+    let Some(owner) = dir.ancestors().map(owner_of).find(|owner| *owner != 0) else { return };
+    // Root also creates the missing folders above its own.
+    let top = dir.ancestors().take_while(|path| owner_of(path) == 0).last().unwrap_or(&dir).display();
+    out.talk(format!("warning: root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'"));
 }
 
 /// The failure for an error about the keys, with a remedy for its cause.
