@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use unibus_client::{ErrorCode, Unibus};
+use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
@@ -15,15 +16,26 @@ use crate::session::During;
 const ATTEMPTS_MAX: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The subject of the room.
-pub fn subject(agent: &str, user: &str) -> Result<Subject> {
-    let subject = format!("agent.{agent}.to.{user}");
-    subject.parse().map_err(|error| Failure::local(format!("the answers of {agent} to {user} have no room: {error}")))
+/// The subject of the room. Once either side has a new key, it ends with a hash of their keys: the earlier room cannot
+/// be read with that key, and may have no admin left who could change it.
+pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
+    let no_room = |why: String| Failure::local(format!("the answers of {agent} to {user} have no room: {why}"));
+    let mut keys = Vec::new();
+    let mut has_new_key = false;
+    for name in [agent, user] {
+        let handle: Handle = name.parse().map_err(|error| no_room(format!("{error}")))?;
+        let found = bus.client().user(&handle).await.during(format!("look up {name}"))?;
+        keys.extend_from_slice(&found.user_key);
+        has_new_key |= found.key_change.is_some();
+    }
+
+    let suffix = if has_new_key { format!(".{}", hex::encode(&sha256(&keys)[..4])) } else { String::new() };
+    format!("agent.{agent}.to.{user}{suffix}").parse().map_err(|error| no_room(format!("{error}")))
 }
 
 /// Returns the room, which is created if need be. The user of the bus is `agent` or `user`.
 pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
-    let subject = subject(agent, user)?;
+    let subject = subject(bus, agent, user).await?;
     let step = format!("open the room for answers, {subject}");
     let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
     let mut attempts = 1;
@@ -49,19 +61,6 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
     if let Some(found) = found {
         let message = format!("{step}: found {found}, expected an encrypted room of {agent} and {user} alone");
         return Err(Failure::local(message).remedy(format!("ask its admin to run: unibusctl room remove {subject}")));
-    }
-
-    // A user with a new key could not read the answers.
-    for member in &members {
-        let handle = member.user.parse().map_err(|error| Failure::local(format!("{step}: {error}")))?;
-        let current = bus.client().user(&handle).await.during(&step)?;
-        if member.key_fingerprint != sha256(&current.user_key)[..] {
-            let message = format!("{step}: the key of {handle} was replaced after the room was created");
-            return Err(Failure::local(message).remedy(format!(
-                "as {agent}, run `unibusctl device verify` for a device of {handle}; then a cluster admin runs: \
-                 unibusctl room remove {subject}"
-            )));
-        }
     }
 
     for name in [agent, user] {

@@ -24,7 +24,7 @@ pub const OUTCOME: &str = "unibus-outcome";
 pub const LATER: &str = "later";
 /// The agent has given the task up.
 pub const FAILED: &str = "failed";
-/// The header of a reply that names its task, as `ROOM/SEQUENCE`.
+/// The header of a reply that names its task, as `ROOM/SEQUENCE@TIME`.
 pub const TASK: &str = "unibus-task";
 /// The fields of a message in JSON.
 const FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];

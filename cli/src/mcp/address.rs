@@ -36,7 +36,7 @@ pub async fn of_answer(
     }
 
     let agent = bus.identity().handle.as_str();
-    let private = answers::subject(agent, &task.user);
+    let private = answers::subject(bus, agent, &task.user).await;
     let wanted = match reply_to {
         _ if is_shared => None,
         Some(wanted) if private.as_ref().is_ok_and(|private| *private == wanted) => None,

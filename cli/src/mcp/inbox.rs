@@ -43,6 +43,8 @@ struct State {
     held: BTreeMap<TaskId, Held>,
     /// Places at which the model was shown more than one task.
     reused: BTreeSet<Key>,
+    /// The cluster was restored, so an earlier program may have shown another task at any place.
+    is_restored: bool,
     /// Conversations whose answer a call waits for.
     awaited: BTreeSet<String>,
     /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
@@ -53,14 +55,18 @@ impl State {
     /// The id under which a task is shown. It differs from the id of every other task that the model is working on.
     fn id_of(&mut self, room: &Subject, message: &Received) -> TaskId {
         let plain = TaskId { room: room.clone(), sequence: message.sequence.0, time_ms: None };
-        let key = (room.clone(), message.sequence.0);
         let is_same = |held: &Received| held.room_id == message.room_id && held.time_ms == message.time_ms;
         match self.held.get(&plain).map(|held| is_same(&held.job.message)) {
             Some(true) => return plain,
-            Some(false) => drop(self.reused.insert(key.clone())),
+            Some(false) => drop(self.reused.insert((room.clone(), message.sequence.0))),
             None => {}
         }
-        TaskId { time_ms: self.reused.contains(&key).then_some(message.time_ms), ..plain }
+        TaskId { time_ms: self.is_ambiguous(&plain).then_some(message.time_ms), ..plain }
+    }
+
+    /// Returns whether the model may know more than one task at the place of an id.
+    fn is_ambiguous(&self, id: &TaskId) -> bool {
+        self.is_restored || self.reused.contains(&(id.room.clone(), id.sequence))
     }
 }
 
@@ -112,6 +118,9 @@ impl Inbox {
                 has_passed |= self.pass_over(batch).await?;
             }
 
+            if let Some(batch) = batches.first() {
+                self.note_restore(&batch.room).await?;
+            }
             let mut taken = self.hold(&mut batches, limit as usize, call);
             taken.has_more |= is_full;
             futures::future::join_all(batches.into_iter().map(Batch::release)).await;
@@ -121,6 +130,12 @@ impl Inbox {
             }
             wait = left.min(LISTING_LIFETIME);
         }
+    }
+
+    async fn note_restore(&self, room: &Subject) -> Result<()> {
+        let history = self.bus.room(room.as_str()).await.during(format!("look at {room}"))?.history;
+        self.state.lock().is_restored |= history != 0;
+        Ok(())
     }
 
     /// Takes the messages out of a batch that the model is not to see. Returns whether it has finished any.
@@ -200,12 +215,26 @@ impl Inbox {
         }
         let step = format!("find task {id}");
         let message = stored::message(&self.bus, &id.place(), &step).await?.into_message().during(&step)?;
-        let is_reused = || self.state.lock().reused.contains(&(id.room.clone(), id.sequence));
-        if id.time_ms.map_or_else(is_reused, |time_ms| time_ms != message.time_ms) {
-            let why = format!("{step}: a restore or a new room has put another message in its place; nothing was done");
-            return Err(Failure::local(why).remedy("drop the task"));
+        if id.time_ms.is_some_and(|time_ms| time_ms != message.time_ms) {
+            return Err(replaced(id));
         }
+        self.check_unambiguous(id).await?;
         Ok(message)
+    }
+
+    /// Refuses an id without a time if another task may have taken its place.
+    async fn check_unambiguous(&self, id: &TaskId) -> Result<()> {
+        if id.time_ms.is_some() {
+            return Ok(());
+        }
+        self.note_restore(&id.room).await?;
+        if self.state.lock().is_ambiguous(id) { Err(replaced(id)) } else { Ok(()) }
+    }
+
+    /// A task that the model is working on, if its place may have another message by now.
+    pub fn displaced(&self, id: &TaskId) -> Option<Received> {
+        let is_ambiguous = self.state.lock().is_ambiguous(id);
+        self.held(id).filter(|_| is_ambiguous).map(|job| job.message)
     }
 
     /// The consumer that delivers a task; an error if the agent takes no tasks from that room.
@@ -222,8 +251,9 @@ impl Inbox {
             Some(held) => held.jobs.settle(vec![held.job], outcome).await,
             // The model may have got the task from an earlier program.
             None => {
-                if id.time_ms.is_some() || self.state.lock().reused.contains(&(id.room.clone(), id.sequence)) {
-                    self.message(id).await?;
+                match id.time_ms {
+                    Some(_) => drop(self.message(id).await?),
+                    None => self.check_unambiguous(id).await?,
                 }
                 jobs.settle_sequences(vec![Sequence(id.sequence)], outcome).await
             }
@@ -300,6 +330,11 @@ impl Inbox {
         let held = std::mem::take(&mut self.state.lock().held);
         give_back(held.into_values().collect(), JobOutcome::Retry).await;
     }
+}
+
+fn replaced(id: &TaskId) -> Failure {
+    let why = format!("task {id}: a restore or a new room may have put another message in its place; nothing was done");
+    Failure::local(why).remedy("drop the task; if it still exists, inbox shows it again with another id")
 }
 
 /// After a failure, the tasks are delivered again when their leases end.

@@ -201,6 +201,7 @@ impl Sources {
         while let Some(fetched) = fetches.next().await {
             match fetched.map_err(|error| Failure::local(format!("read the inbox: {error}")))? {
                 Ok(batch) if batch.leased.is_empty() => {}
+                Ok(batch) if self.has_new_roster(&batch.room).await => batch.release().await,
                 Ok(batch) => batches.push(batch),
                 Err((room, error)) => self.note_failure(room, error).await?,
             }
@@ -209,6 +210,21 @@ impl Sources {
             }
         }
         Ok(batches)
+    }
+
+    /// Returns whether the members of a shared room have changed since it was examined, and then has it examined again.
+    /// The agent may have been removed and added again meanwhile.
+    async fn has_new_roster(&self, subject: &Subject) -> bool {
+        if self.inbox().is_ok_and(|inbox| inbox == subject) {
+            return false;
+        }
+        let Ok(room) = self.bus.room(subject.as_str()).await else { return false };
+        let mut known = self.known.lock().await;
+        let is_new = known.examined.get(&room.room_id) != Some(&room.roster_height);
+        if is_new {
+            known.listed = None;
+        }
+        is_new
     }
 
     /// Closes a room whose fetch was refused, so that it is opened anew. Only a failure of the inbox fails the call.

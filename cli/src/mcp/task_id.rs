@@ -8,7 +8,7 @@ use unibus_proto::subject::Subject;
 use crate::exit::Failure;
 use crate::parse::{self, MessagePlace};
 
-/// `ROOM/SEQUENCE`, or `ROOM/SEQUENCE@TIME` if the model knows another task at that place. A restore, and a new room
+/// `ROOM/SEQUENCE`, or `ROOM/SEQUENCE@TIME` if the model may know another task at that place. A restore, and a new room
 /// under the subject of a removed one, use sequences again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskId {

@@ -22,7 +22,6 @@ use super::files::Folder;
 use super::inbox::{Inbox, Taken};
 use super::letter::{MARK, fitting, shorten, show};
 use super::task_id::TaskId;
-use crate::answers;
 use crate::args::McpArgs;
 use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place, TASK};
 use crate::exit::{Failure, Result};
@@ -178,6 +177,8 @@ impl Tools {
 
     async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<Found> {
         let to = self.recipient(&to).await?;
+        // Models often give an empty text for an argument that they do not need.
+        let key = key.filter(|key| !key.is_empty());
         // A repeated call must make the same message.
         let thread_of_key = |key: &String| {
             let hash = sha256(format!("{}\0{key}", self.bus.identity().handle).as_bytes());
@@ -204,7 +205,7 @@ impl Tools {
 
         let _awaited = self.inbox.expect(&thread);
         let published = self.rooms.get(&to).await?.publish(vec![envelope.to_message()], None).await?;
-        let question = format!("{to}/{}", published.first.sequence.0);
+        let question = format!("{to}/{}@{}", published.first.sequence.0, published.first.time_ms);
         let mut starts = BTreeMap::from([(inbox.clone(), head + 1)]);
         if is_followed {
             starts.insert(to, published.first.sequence.0 + 1);
@@ -296,8 +297,8 @@ impl Tools {
 
     /// Returns whether a task came from `agent ask`, which waits until it is answered, if only with an empty text.
     fn is_awaited(&self, task: &Received) -> bool {
-        let private = answers::subject(self.bus.identity().handle.as_str(), &task.user);
-        private.is_ok_and(|private| Envelope::of(task).reply_to == Some(private))
+        let private = format!("agent.{}.to.{}", self.bus.identity().handle, task.user);
+        Envelope::of(task).reply_to.is_some_and(|room| room.as_str().starts_with(&private))
     }
 
     /// Answers a message once, even if it was delivered twice and answered in other words. A reply with another outcome
@@ -310,7 +311,7 @@ impl Tools {
         let answer = Envelope { text, files, ..Envelope::default() };
         let inbox = self.inbox.sources().inbox()?;
         let (to, message) = address::of_answer(&self.bus, inbox, place, &task, answer).await?;
-        let mut message = message.header(TASK, &id);
+        let mut message = message.header(TASK, format!("{id}@{}", task.time_ms));
 
         // With the time, because a restore or a new room under the same subject uses sequences again.
         let mut key = format!("mcp/reply/{id}/{}", task.time_ms);
@@ -335,6 +336,11 @@ impl Tools {
         let (room, from) = match (id, room) {
             (Some(id), _) => {
                 let id: TaskId = id.parse()?;
+                if let Some(task) = self.inbox.displaced(&id) {
+                    let mut shown = show(&task, None, offset.unwrap_or(0) as usize);
+                    shown["id"] = id.to_string().into();
+                    return Ok(Found { value: json!({ "messages": [shown] }), is_foreign: true });
+                }
                 (id.room, Some(Sequence(id.sequence)))
             }
             (None, Some(room)) => (subject(&room)?, None),

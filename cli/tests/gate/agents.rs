@@ -291,12 +291,13 @@ fn a_follow_up_is_a_task_and_the_time_outside_a_room_has_none() {
     let follow_up = scout.next();
     assert_eq!(follow_up["text"], "n1");
     scout.ok("done", json!({ "id": follow_up["id"] }));
-    scout.end();
+    let mut send = |text| scout.ok("send", json!({ "to": "ops", "text": text, "key": "" }))["id"].clone();
+    assert_ne!(send("first"), send("second"), "an empty key is no key");
 
     node.ok(
         "room member remove ops scout --yes && u pub ops outside && u room member add ops scout && u pub ops inside",
     );
-    assert_eq!(Host::start(&node, "scout").next()["text"], "inside");
+    assert_eq!(scout.next()["text"], "inside");
 }
 
 #[test]

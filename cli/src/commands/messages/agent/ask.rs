@@ -23,7 +23,7 @@ pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: 
     let text = text.map_err(|_| Failure::usage(format!("{step}: found binary data, expected text in UTF-8")))?;
     let publisher = publisher_on(bus, &inbox, |publisher| publisher).await?;
     let user = bus.identity().handle.as_str();
-    let room = answers::subject(agent.as_str(), user)?;
+    let room = answers::subject(bus, agent.as_str(), user).await?;
     let start = answers::ensure(bus, agent.as_str(), user).await?.head + 1;
 
     let thread = random_word();
