@@ -19,7 +19,7 @@ fn abi_version() -> u32 {
 
 /// One connection. It stops when it is collected, and when its thread of JavaScript ends.
 #[napi]
-struct Engine(engine::Engine);
+struct Engine(Option<engine::Engine>);
 
 #[napi]
 impl Engine {
@@ -31,32 +31,38 @@ impl Engine {
             wake.call((), ThreadsafeFunctionCallMode::NonBlocking);
         });
         let engine = outbox.and_then(engine::Engine::start);
-        engine.map(Self).map_err(|error| Error::from_reason(format!("start the threads of unibus: {error}")))
+        engine.map(Some).map(Self).map_err(|error| Error::from_reason(format!("start the threads of unibus: {error}")))
     }
 
     /// Begins a call, or gives input to a running one.
     #[napi(catch_unwind)]
     pub fn submit(&self, id: i64, json: String, body: Option<&[u8]>) {
-        self.0.submit(id as u64, json.as_bytes(), Bytes::copy_from_slice(body.unwrap_or_default()));
+        if let Some(engine) = &self.0 {
+            engine.submit(id as u64, json.as_bytes(), Bytes::copy_from_slice(body.unwrap_or_default()));
+        }
     }
 
     /// Ends a call.
     #[napi(catch_unwind)]
     pub fn cancel(&self, id: i64) {
-        self.0.cancel(id as u64);
+        if let Some(engine) = &self.0 {
+            engine.cancel(id as u64);
+        }
     }
 
     /// Returns all frames that wait.
     #[napi(catch_unwind)]
     pub fn poll(&self) -> Buffer {
         let mut frames = Vec::new();
-        self.0.outbox().take(usize::MAX, Duration::ZERO, |frame| frames.extend_from_slice(frame));
+        if let Some(engine) = &self.0 {
+            engine.outbox().take(usize::MAX, Duration::ZERO, |frame| frames.extend_from_slice(frame));
+        }
         frames.into()
     }
 
-    /// Ends all calls and connections.
+    /// Ends all calls and connections, and closes the descriptors without waiting for the garbage collector.
     #[napi(catch_unwind)]
-    pub fn stop(&self) {
-        self.0.stop();
+    pub fn stop(&mut self) {
+        self.0 = None;
     }
 }

@@ -106,8 +106,10 @@ impl Unibus {
         let wanted = comparable(policy);
         if existing != wanted {
             let message = format!(
-                "ensure room {room}: the room exists with a different policy: found {existing:?}, expected \
-                 {wanted:?}; change the room's policy, or use another subject"
+                "ensure room {room}: the room exists with a different policy: found {}, expected {}; change the \
+                 room's policy, or use another subject",
+                in_words(existing),
+                in_words(wanted)
             );
             return Err(Error::new(ErrorCode::AlreadyExists, message));
         }
@@ -209,4 +211,21 @@ fn handle(text: &str) -> Result<Handle, Error> {
 /// Returns a policy in which a retention without limits is the same as none.
 fn comparable(policy: RoomPolicy) -> RoomPolicy {
     RoomPolicy { retention: policy.retention.filter(|limits| *limits != RoomRetention::default()), ..policy }
+}
+
+/// Describes a policy, as in `(encrypted, stored)`.
+fn in_words(policy: RoomPolicy) -> String {
+    let mut words = vec![
+        if policy.encrypt { "encrypted" } else { "plaintext" }.to_owned(),
+        if policy.persist { "stored" } else { "ephemeral" }.to_owned(),
+    ];
+    words.extend(policy.sign.then(|| "signed".to_owned()));
+    words.extend(policy.share_history.then(|| "sharing its history".to_owned()));
+    if let Some(RoomRetention { max_age_ms, max_bytes, max_messages }) = policy.retention {
+        let limits = [(max_age_ms, "ms"), (max_bytes, "bytes"), (max_messages, "messages")];
+        words.extend(
+            limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("keeping {limit} {unit}")),
+        );
+    }
+    format!("({})", words.join(", "))
 }

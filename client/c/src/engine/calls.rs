@@ -26,17 +26,17 @@ pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Err
             json!({})
         }
 
-        Call::Room { room } => describe_room(&bus?.room(&room).await?),
+        Call::Room { room } => found(&shared, &bus?.room(&room).await?),
         Call::EnsureRoom { room, encrypted, stored, signed, share_history } => {
             let policy =
                 RoomPolicy { encrypt: encrypted, persist: stored, sign: signed, share_history, retention: None };
-            describe_room(&bus?.ensure_room(&room, policy).await?.room)
+            found(&shared, &bus?.ensure_room(&room, policy).await?.room)
         }
         Call::RemoveRoom { room } => bus?.remove_room(&room).await.map(|()| json!({}))?,
         Call::ListRooms { filter } => {
             let filter = filter.as_deref().map(parse_filter).transpose()?;
             let rooms = bus?.client().list_rooms(filter.as_ref()).await?;
-            json!({ "rooms": rooms.iter().map(describe_room).collect::<Vec<_>>() })
+            json!({ "rooms": rooms.iter().map(|room| found(&shared, room)).collect::<Vec<_>>() })
         }
         Call::Members { room } => {
             json!({ "members": bus?.members(&room).await?.iter().map(describe_member).collect::<Vec<_>>() })
@@ -101,7 +101,9 @@ async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Res
     Err(error)
 }
 
-fn describe_room(room: &Room) -> Value {
+/// Describes a room that the host has looked up, and to which its next publishes must go.
+fn found(shared: &Shared, room: &Room) -> Value {
+    shared.lanes.follow(room);
     let policy = room.policy.unwrap_or_default();
     json!({
         "subject": room.subject,

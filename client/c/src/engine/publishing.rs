@@ -34,6 +34,8 @@ pub struct Lanes(Arc<Mutex<BTreeMap<Key, Entrance>>>);
 struct Entrance {
     queue: mpsc::UnboundedSender<Queued>,
     task: JoinHandle<()>,
+    /// The room of the lane's publisher, once it has opened one.
+    room_id: Option<Bytes>,
 }
 
 struct Queued {
@@ -70,10 +72,16 @@ impl Lanes {
         let entrance = lanes.entry((to, ttl_ms)).or_insert_with_key(|key| {
             let (queue, queued) = mpsc::unbounded_channel();
             let lane = Lane { lanes: self.clone(), bus: bus.clone(), key: key.clone(), queued };
-            Entrance { queue, task: tokio::spawn(lane.run()) }
+            Entrance { queue, task: tokio::spawn(lane.run()), room_id: None }
         });
         // A lane removes its entrance before it ends, and only a stopped engine ends it otherwise.
         drop(entrance.queue.send(Queued { id, message: message(headers, body), replies }));
+    }
+
+    /// Ends the lanes of a removed room that had the subject of this one, so that the next publish reaches this room.
+    pub fn follow(&self, room: &Room) {
+        let is_other = |entrance: &Entrance| entrance.room_id.as_ref().is_some_and(|id| *id != room.room_id);
+        locked(&self.0).retain(|(to, _), entrance| to.room != room.subject || !is_other(entrance));
     }
 
     /// Waits until every queued message has its answer.
@@ -134,6 +142,9 @@ impl Lane {
         });
         let publisher = opened.await?;
         check_encrypted(to, publisher.room())?;
+        if let Some(entrance) = locked(&self.lanes.0).get_mut(&self.key) {
+            entrance.room_id = Some(publisher.room().room_id.clone());
+        }
         Ok(publisher)
     }
 
