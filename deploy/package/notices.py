@@ -11,11 +11,12 @@ from typing import Any
 from . import sbom
 
 LICENCE_FILE = re.compile(r"licen[cs]e|copying|copyright|notice|unlicense", re.IGNORECASE)
+MIT_TERMS = re.compile(r"Permission is hereby granted, free of charge.*?DEALINGS\s+IN\s+THE\s+SOFTWARE\.", re.DOTALL)
 COMMON_LICENCES = Path("/usr/share/common-licenses")
 RULE = "=" * 79
 INTRODUCTION = """Third-party notices
 
-unibus-node and unibusctl contain the Rust standard library, which is licensed
+{} the Rust standard library, which is licensed
 under Apache-2.0 or MIT, and the crates below. Each section names crates, and
 then gives a licence text that they come with.
 """
@@ -28,9 +29,26 @@ def texts_of(package: dict[str, Any]) -> set[str]:
     return {path.read_text(errors="replace").strip() for path in files if path.is_file() and path.suffix != ".rs"}
 
 
+def mit_notice(crate: dict[str, Any], known: set[str]) -> str:
+    """The notice of a crate under the MIT licence that packs no licence file. `known` are other crates' texts."""
+    terms = [found[0] for text in known if (found := MIT_TERMS.search(text))]
+    holders = ", ".join(author.partition(" <")[0] for author in crate["authors"]) or "its authors"
+    return f"Copyright {holders}; see {crate['repository']}\n\n{max(sorted(terms), key=terms.count)}"
+
+
 def of_crates(metadata: dict[str, Any], apache: str) -> str:
     """The notices of all crates in the programs. `apache` is the text of the Apache License 2.0."""
-    built_in = sbom.built_in(metadata)
+    return of_built(metadata, apache, sbom.PROGRAMS, "unibus-node and unibusctl contain")
+
+
+def of_library(metadata: dict[str, Any], apache: str) -> str:
+    """The same for the library in the SDKs for Python and TypeScript."""
+    return of_built(metadata, apache, ("unibus-c",), "libunibus contains")
+
+
+def of_built(metadata: dict[str, Any], apache: str, roots: tuple[str, ...], opening: str) -> str:
+    """The notices of the crates that are built into the packages `roots`."""
+    built_in = sbom.built_in(metadata, roots)
     crates = [package for package in metadata["packages"] if package["id"] in built_in and package["source"]]
     texts = {crate["id"]: texts_of(crate) for crate in crates}
 
@@ -40,13 +58,15 @@ def of_crates(metadata: dict[str, Any], apache: str) -> str:
         project = (crate["repository"], crate["license"])
         siblings = [other for other in crates if project[0] and (other["repository"], other["license"]) == project]
         found = texts[crate["id"]] or {text for other in siblings for text in texts[other["id"]]}
+        if not found and crate["license"] == "MIT":
+            found = {mit_notice(crate, set().union(*texts.values()))}
         if not found and "Apache-2.0" not in (crate["license"] or ""):
             sys.exit(f"release: the crate {crate['name']} has no licence text for its licence {crate['license']}")
         for text in sorted(found) or [APACHE_CHOSEN + apache.strip()]:
             users.setdefault(text, []).append(f"{crate['name']} {crate['version']} ({crate['license']})")
 
     sections = ("\n".join([RULE, *names, RULE, "", text, ""]) for text, names in users.items())
-    return "\n".join([INTRODUCTION, *sections])
+    return "\n".join([INTRODUCTION.format(opening), *sections])
 
 
 def package_of(path: Path) -> str | None:

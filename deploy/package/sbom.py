@@ -11,10 +11,10 @@ from typing import Any
 PROGRAMS = ("unibus-broker", "unibusctl")
 
 
-def built_in(metadata: dict[str, Any]) -> dict[str, list[str]]:
+def built_in(metadata: dict[str, Any], roots: tuple[str, ...] = PROGRAMS) -> dict[str, list[str]]:
     """The packages that the programs are made of, each with those that it uses."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
-    waiting = [package["id"] for package in metadata["packages"] if package["name"] in PROGRAMS]
+    waiting = [package["id"] for package in metadata["packages"] if package["name"] in roots]
     found: dict[str, list[str]] = {}
     while waiting:
         package = waiting.pop()
