@@ -13,6 +13,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -41,6 +42,7 @@ type Bus struct {
 	keys     *e2e.Keys
 	identity *signed.Identity
 	announce sync.Once
+	unseen   unseen
 
 	mu sync.Mutex
 	// rooms holds the rooms in use by id, so that all lookups of a room share one publisher.
@@ -121,9 +123,11 @@ func (b *Bus) User() string { return b.identity.Device.User }
 func (b *Bus) Conn() grpc.ClientConnInterface { return b.conn }
 
 // Close waits for the answers to all publishes until the context ends, and then ends all other calls. The error is
-// [ErrOutcomeUnknown] if messages were left unanswered. Closing again does nothing.
+// [ErrOutcomeUnknown] if messages were left unanswered, or else the first failure of an enqueued message for which
+// [Pending.Wait] was not called. Closing again does nothing.
 func (b *Bus) Close(ctx context.Context) error {
 	b.mu.Lock()
+	wasClosed := b.isClosed
 	b.isClosed = true
 	rooms := slices.AppendSeq(b.replaced, maps.Values(b.rooms))
 	b.replaced = nil
@@ -141,7 +145,10 @@ func (b *Bus) Close(ctx context.Context) error {
 	if unanswered > 0 {
 		return fault.New(fault.OutcomeUnknown, "close: %d messages are unanswered, and may be stored", unanswered)
 	}
-	return nil
+	if wasClosed {
+		return nil
+	}
+	return b.unseen.err()
 }
 
 func checkSubject(subject string) error {
@@ -262,7 +269,11 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 	if existing != wanted {
 		const problem = "ensure room %s: the room exists with a different policy: found %+v, expected %+v"
 		err := fault.New(fault.AlreadyExists, problem, subject, existing, wanted)
-		return nil, fault.Advise(err, "change the room with `unibusctl room update`, or use another subject")
+		if existing.ShareHistory = wanted.ShareHistory; existing == wanted && wanted.Encrypted {
+			const remedy = "an admin of the room can change it: unibusctl room update %s --share-history %t"
+			return nil, fault.Advise(err, fmt.Sprintf(remedy, subject, wanted.ShareHistory))
+		}
+		return nil, fault.Advise(err, "pass the options that the room has, or use another subject")
 	}
 	return b.open(ctx, subject, found)
 }

@@ -47,7 +47,7 @@ func TestFilesOfAwkwardSizesArriveWhole(t *testing.T) {
 	for _, size := range []int{0, partBytes, partBytes + 1} {
 		content := signed.Random(size)
 		file := ok(room.PutFile(ctx, "data", bytes.NewReader(content)))
-		same(t, "file", ok(room.GetFile(ctx, file.Sequence, path)), File{"data", int64(size), file.Sequence})
+		same(t, "file", ok(room.GetFile(ctx, file.Sequence, path)), File{"data", int64(size), file.Sequence, false})
 		same(t, "content", bytes.Equal(ok(os.ReadFile(path)), content), true)
 	}
 }
@@ -243,6 +243,43 @@ func TestCloseWaitsForMessagesAndRefusesLaterCalls(t *testing.T) {
 	for _, err := range room.Messages(ctx) {
 		fails(t, err, ErrInvalid, "closed")
 	}
+}
+
+func TestCloseReportsFailuresThatNobodyHasAwaited(t *testing.T) {
+	ctx := limited(t)
+	for _, isAwaited := range []bool{true, false} {
+		bus := connect(t)
+		room := ok(bus.EnsureRoom(ctx, unique("close.r"), Plaintext()))
+		ok(room.Publish(ctx, []byte("a"), ID("taken")))
+		pending := ok(room.Enqueue(ctx, []byte("b"), ID("taken")))
+		if isAwaited {
+			<-pending.message.Done
+			fails(t, errorOf(pending.Wait(ctx)), ErrIDReused, "")
+		} else {
+			fails(t, bus.Close(ctx), ErrIDReused, "close: 1 of the enqueued")
+		}
+		done(bus.Close(ctx))
+	}
+}
+
+func TestAFileWithARepeatedIDIsADuplicate(t *testing.T) {
+	ctx := limited(t)
+	room := ok(connect(t).EnsureRoom(ctx, unique("files.r")))
+	first := ok(room.PutFile(ctx, "a", strings.NewReader("short"), ID("once")))
+	second := ok(room.PutFile(ctx, "b", strings.NewReader("much longer"), ID("once")))
+	same(t, "first", first, File{"a", 5, first.Sequence, false})
+	same(t, "second", second, File{Sequence: first.Sequence, Duplicate: true})
+}
+
+func TestAnotherPolicyIsRefusedWithAWorkingRemedy(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	subject := ok(bus.EnsureRoom(ctx, unique("policy.r"))).Subject()
+	fails(t, errorOf(bus.EnsureRoom(ctx, subject, Plaintext())), ErrAlreadyExists, "pass the options that the room has")
+	fails(t, errorOf(bus.EnsureRoom(ctx, subject, ShareHistory())), ErrAlreadyExists, subject+" --share-history true")
+
+	user{}.ctl("room", "update", subject, "--share-history", "true", "--yes")
+	ok(bus.EnsureRoom(ctx, subject, ShareHistory()))
 }
 
 func TestBadInputChangesNothing(t *testing.T) {

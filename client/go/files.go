@@ -40,6 +40,9 @@ type File struct {
 	Size int64
 	// Sequence identifies the file in its room.
 	Sequence uint64
+	// Duplicate is true if [Room.PutFile] has found its [ID] in the room. Sequence is then that of the earlier message,
+	// whose content may differ, and Name and Size are empty.
+	Duplicate bool
 }
 
 func partNonce(blob *v1.Blob, number uint32, isLast bool) []byte {
@@ -84,7 +87,10 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	if err != nil {
 		return File{}, err
 	}
-	return File{name, int64(blob.Size), ack.Sequence}, nil
+	if ack.Duplicate {
+		return File{Sequence: ack.Sequence, Duplicate: true}, nil
+	}
+	return File{Name: name, Size: int64(blob.Size), Sequence: ack.Sequence}, nil
 }
 
 func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader) error {

@@ -475,7 +475,7 @@ func TestAReaderOfLettersIsSentOne(t *testing.T) {
 	verbatim := publish.New(s.room.bus.conn, s.room.bus.keys, s.room.info, e2e.Plaintext)
 	sent := &publish.Message{Body: stripped.Message.Body}
 	done(verbatim.Enqueue(s.ctx, sent))
-	sequence := strconv.FormatUint(ok((&Pending{sent}).Wait(s.ctx)).Sequence, 10)
+	sequence := strconv.FormatUint(ok((&Pending{message: sent, unseen: &unseen{}}).Wait(s.ctx)).Sequence, 10)
 	same(t, "Rust reads", carol.ctl("sub", s.room.Subject(), "--from", sequence, "--until-end", "--raw"), "by letter")
 }
 

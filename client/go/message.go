@@ -146,7 +146,7 @@ func (b *Bus) receive(
 		if blob := (&v1.Blob{}); proto.Unmarshal(m.body, blob) == nil {
 			m.blob = blob
 			m.body = nil
-			m.File = &File{blob.Name, int64(blob.Size), m.Sequence}
+			m.File = &File{Name: blob.Name, Size: int64(blob.Size), Sequence: m.Sequence}
 		}
 	}
 	return m, nil

@@ -55,11 +55,19 @@ type Ack struct {
 	Duplicate bool
 }
 
-// Pending is the answer to a message that is on its way.
-type Pending struct{ message *publish.Message }
+// Pending is the answer to a message that is on its way. If the message fails and Wait is never called, [Bus.Close]
+// reports the failure.
+type Pending struct {
+	message *publish.Message
+	unseen  *unseen
+	// The lock of unseen guards these.
+	isSeen    bool
+	isCounted bool
+}
 
 // Wait waits for the answer. If the context ends first, the message stays on its way and Wait can be called again.
 func (p *Pending) Wait(ctx context.Context) (Ack, error) {
+	p.unseen.see(p)
 	m := p.message
 	select {
 	case <-m.Done:
@@ -96,10 +104,15 @@ func (r *Room) Enqueue(ctx context.Context, body []byte, options ...PublishOptio
 }
 
 func (r *Room) enqueue(ctx context.Context, m *publish.Message) (*Pending, error) {
+	p := &Pending{message: m, unseen: &r.bus.unseen}
+	if !m.IsPart {
+		// PutFile reports the failure of a part itself.
+		m.OnFailure = func(err error) { p.unseen.fail(p, err) }
+	}
 	if err := r.publisher.Enqueue(ctx, m); err != nil {
 		return nil, err
 	}
-	return &Pending{m}, nil
+	return p, nil
 }
 
 // check refuses a message that the nodes would refuse together with the others in its request.

@@ -28,6 +28,8 @@ type Message struct {
 	TTL     time.Duration
 	// IsPart marks a part of a file, which is encrypted with the file's key already.
 	IsPart bool
+	// OnFailure, if set, is called before Done is closed.
+	OnFailure func(error)
 
 	Done        chan struct{}
 	Err         error
@@ -154,6 +156,9 @@ func (p *Publisher) finish(m *Message, err error) {
 	m.Err = err
 	if err != nil && m.isInDoubt {
 		m.Err = fault.Uncertain(err)
+	}
+	if err != nil && m.OnFailure != nil {
+		m.OnFailure(m.Err)
 	}
 	m.Body = nil
 	m.wire = nil
