@@ -65,6 +65,20 @@ export function callable(name: string, value: unknown): void {
   }
 }
 
+/** Returns the options of a call, unless they are no plain object or have an unknown key. */
+export function known<T extends object>(options: T, ...keys: (keyof T & string)[]): T {
+  if (Object.prototype.toString.call(options) !== "[object Object]") {
+    throw wrong("options", `an object with any of ${keys.join(", ")}`, options);
+  }
+  for (const key of Object.keys(options)) {
+    if (!(keys as string[]).includes(key)) {
+      const found = `argument options: expected any of ${keys.join(", ")}, found ${JSON.stringify(key)}`;
+      throw invalid(found, "correct or remove the option");
+    }
+  }
+  return options;
+}
+
 export function checkSignal(signal: unknown): void {
   if (signal !== undefined && typeof (Object(signal) as Partial<AbortSignal>).addEventListener !== "function") {
     throw wrong("signal", "an AbortSignal", signal);

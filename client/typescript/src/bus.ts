@@ -1,4 +1,4 @@
-import { type Abortable, checkSignal, milliseconds, text } from "./arguments.js";
+import { type Abortable, checkSignal, known, milliseconds, text } from "./arguments.js";
 import { Call, nothing } from "./call.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
 import { Engine, TIMER_MAX_MS } from "./engine.js";
@@ -36,7 +36,8 @@ export interface CloseOptions extends Abortable {
 }
 
 /** Signs in with a profile. Without one, it uses the credentials in the environment, or else the default profile. */
-export async function connect(profile?: string, { timeout, signal }: ConnectOptions = {}): Promise<Bus> {
+export async function connect(profile?: string, options: ConnectOptions = {}): Promise<Bus> {
+  const { timeout, signal } = known(options, "timeout", "signal");
   const request = {
     op: "connect",
     profile: profile === undefined ? profile : text("profile", profile),
@@ -69,11 +70,12 @@ export class Bus implements AsyncDisposable {
     this.user = user;
     this.#engine = engine;
     this.#backlog = new Backlog(engine);
-    this.#respond = responder(engine, false);
+    this.#respond = responder(engine);
   }
 
   /** Finds a room. It never creates one. */
-  async room(subject: string, { signal }: Abortable = {}): Promise<Room> {
+  async room(subject: string, options: Abortable = {}): Promise<Room> {
+    const { signal } = known(options, "signal");
     const request = { op: "room", room: text("subject", subject) };
     const step = `find the room ${subject}`;
     return new Call(this.#engine, { step, request, happened: "none", signal, result: this.#toRoom }).result;
@@ -81,6 +83,7 @@ export class Bus implements AsyncDisposable {
 
   /** Creates a room unless it exists, and refuses an existing room with another policy. */
   async ensureRoom(subject: string, options: EnsureRoomOptions = {}): Promise<Room> {
+    known(options, "encrypted", "stored", "signed", "shareHistory", "signal");
     const { encrypted = true, stored = true, signed = false, shareHistory = false, signal } = options;
     const room = text("subject", subject);
     const request = { op: "ensure_room", room, encrypted, stored, signed, share_history: shareHistory };
@@ -89,7 +92,8 @@ export class Bus implements AsyncDisposable {
   }
 
   /** Lists the rooms that the user may read, or those of them that match a filter such as `ops.>`. */
-  async rooms(filter?: string, { signal }: Abortable = {}): Promise<Room[]> {
+  async rooms(filter?: string, options: Abortable = {}): Promise<Room[]> {
+    const { signal } = known(options, "signal");
     const request = { op: "list_rooms", filter: filter === undefined ? filter : text("filter", filter) };
     const result = ({ rooms }: { rooms: DescribedRoom[] }): Room[] => rooms.map(this.#toRoom);
     return new Call(this.#engine, { step: "list rooms", request, happened: "none", signal, result }).result;
@@ -110,7 +114,8 @@ export class Bus implements AsyncDisposable {
    * still running then fail. It throws if a publish has no answer in time, or if an enqueued message has failed and
    * the program has not asked for its answer. The bus is closed even then, and a second call waits for the first.
    */
-  async close({ timeout, signal }: CloseOptions = {}): Promise<void> {
+  async close(options: CloseOptions = {}): Promise<void> {
+    const { timeout, signal } = known(options, "timeout", "signal");
     checkSignal(signal);
     if (this.#closing !== undefined) {
       return this.#closing.catch(nothing);

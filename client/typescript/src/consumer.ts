@@ -1,7 +1,10 @@
-import { callable, integer, milliseconds, position, type Start, text } from "./arguments.js";
+import { isGeneratorObject } from "node:util/types";
+
+import { callable, integer, known, milliseconds, position, type Start, text } from "./arguments.js";
 import type { Engine } from "./engine.js";
 import { type HandlerOptions, runHandlers } from "./handlers.js";
 import type { Job, Respond } from "./message.js";
+import type { Destination } from "./publishing.js";
 
 /** The settings of a consumer. An existing consumer keeps its position, and the settings that are not given. */
 export interface ConsumerOptions {
@@ -30,10 +33,19 @@ export class Consumer {
   readonly #settings: object;
 
   /** @internal */
-  constructor(engine: Engine, filter: string, name: string, respond: Respond, options: ConsumerOptions) {
+  constructor(
+    engine: Engine,
+    filter: string,
+    name: string,
+    respond: Respond,
+    options: ConsumerOptions,
+    pinned?: Destination,
+  ) {
+    known(options, "start", "key", "ackWait", "retry", "deliveriesMax");
     const { start = "earliest", key, ackWait, retry, deliveriesMax } = options;
     this.#settings = {
       filter: text("filter", filter),
+      pinned,
       consumer: text("name", name),
       start: position(start),
       key: key === undefined ? key : text("key", key),
@@ -52,9 +64,13 @@ export class Consumer {
    */
   async run(handler: (job: Job) => unknown, options: RunOptions = {}): Promise<void> {
     callable("handler", handler);
+    known(options, "parallel", "timeout", "untilEmpty", "signal", "onReady", "onError");
     const request = { op: "work", ...this.#settings, until_empty: options.untilEmpty ?? false } as const;
     const handle = async (job: Job): Promise<undefined> => {
-      await handler(job);
+      // Calling a generator function runs none of its code.
+      if (isGeneratorObject(await handler(job))) {
+        throw new TypeError("the handler has returned a generator, which does not run; pass a function without `*`");
+      }
     };
     await runHandlers(this.#engine, { step: this.#step, request, respond: this.#respond, handle }, options);
   }

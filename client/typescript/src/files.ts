@@ -7,7 +7,7 @@ import { basename, dirname, join } from "node:path";
 import { Readable } from "node:stream";
 import { isUint8Array } from "node:util/types";
 
-import { type Abortable, bytes, integer, text, wrong } from "./arguments.js";
+import { type Abortable, bytes, integer, known, text, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
 import { invalid } from "./errors.js";
@@ -49,6 +49,7 @@ export async function putFile(
   source: FileSource,
   options: PutFileOptions,
 ): Promise<StoredFile> {
+  known(options, "name", "signal");
   const isPath = typeof source === "string";
   if (!isPath && !isUint8Array(source) && !(Symbol.asyncIterator in Object(source))) {
     throw wrong("source", "a path, a Uint8Array or a stream", source);
@@ -94,13 +95,13 @@ export async function putFile(
 /** @internal */
 export async function getFile(
   engine: Engine,
-  room: string,
+  pinned: Destination,
   sequence: number,
   path: string,
   signal: AbortSignal | undefined,
 ): Promise<FileInfo> {
-  const request = { op: "get_file", room, sequence: integer("sequence", sequence, 0) };
-  const step = `get the file ${sequence} of ${room}`;
+  const request = { op: "get_file", room: pinned.room, pinned, sequence: integer("sequence", sequence, 0) };
+  const step = `get the file ${sequence} of ${pinned.room}`;
   admit(engine, step, signal);
   const existing = await stat(text("path", path)).catch(nothing);
   if (existing?.isFile() === false) {

@@ -1,7 +1,7 @@
 import { type Body, headerPairs } from "./arguments.js";
 import type { Engine } from "./engine.js";
 import { type Failure, UnibusError } from "./errors.js";
-import { type Ack, Publisher, type PublishOptions } from "./publishing.js";
+import { type Ack, checkPublish, Publisher, type PublishOptions } from "./publishing.js";
 
 const THREAD = "unibus-thread";
 const REPLY_TO = "unibus-reply-to";
@@ -15,6 +15,7 @@ export interface FileInfo {
 /** @internal A message without its body, as the library describes it. */
 export interface Described {
   subject: string;
+  room_id: string;
   sequence: number;
   time_ms: number;
   user: string;
@@ -27,10 +28,10 @@ export interface Described {
 /** @internal Publishes in the room of a message. */
 export type Respond = (message: Described, body: Body, options: PublishOptions) => Promise<Ack>;
 
-/** @internal An answer never goes into a plaintext room if its message was encrypted, or if `encrypted` is true. */
-export function responder(engine: Engine, encrypted: boolean): Respond {
+/** @internal An answer goes only into the room of its message, and never into a later one with that subject. */
+export function responder(engine: Engine): Respond {
   return (message, body, options) => {
-    const to = { room: message.subject, encrypted: encrypted || message.encrypted };
+    const to = { room: message.subject, room_id: message.room_id, encrypted: message.encrypted };
     return new Publisher(engine, to).send(body, options, options.signal);
   };
 }
@@ -97,7 +98,7 @@ export class Message {
 
   /** Publishes an answer in the room and the thread of this message. */
   async reply(body: Body, options: PublishOptions = {}): Promise<Ack> {
-    const headers = headerPairs(options.headers);
+    const headers = headerPairs(checkPublish(options).headers);
     const thread = this.rawHeaders.find(([name]) => name === THREAD)?.[1];
     if (thread) {
       headers.push([THREAD, thread]);

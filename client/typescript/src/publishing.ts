@@ -1,5 +1,5 @@
 import { type Abortable, type Body, bytes, checkSignal, headerPairs, type HeadersInit } from "./arguments.js";
-import { milliseconds, text } from "./arguments.js";
+import { known, milliseconds, text } from "./arguments.js";
 import { admit, Call } from "./call.js";
 import type { Engine } from "./engine.js";
 import { cancelled, UnibusError } from "./errors.js";
@@ -31,10 +31,16 @@ export interface Pending {
   ack(options?: Abortable): Promise<Ack>;
 }
 
-/** @internal The room to which a call writes. If `encrypted` is true, a plaintext room of that subject is refused. */
+/** @internal The room of a call. The library refuses a later room with the same subject. */
 export interface Destination {
   readonly room: string;
+  readonly room_id: string;
   readonly encrypted: boolean;
+}
+
+/** @internal */
+export function checkPublish(options: PublishOptions): PublishOptions {
+  return known(options, "id", "headers", "ttl", "signal");
 }
 
 function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean }): Ack {
@@ -88,7 +94,7 @@ export class Backlog {
 
   /** Sends a message at once, and then waits while too many are in flight. */
   async enqueue(publisher: Publisher, body: Body, options: PublishOptions): Promise<Pending> {
-    const { signal } = options;
+    const { signal } = checkPublish(options);
     admit(this.#engine, publisher.step, signal);
     const content = bytes(body);
     const pending = this.#track(publisher.step, publisher.send(content, options, undefined), content.length);

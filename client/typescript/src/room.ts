@@ -1,14 +1,14 @@
 import { isUint8Array } from "node:util/types";
 
 import { type Abortable, type Body, bytes, callable, headerPairs, type HeadersInit } from "./arguments.js";
-import { milliseconds, text } from "./arguments.js";
+import { known, milliseconds, text } from "./arguments.js";
 import { Call, nothing } from "./call.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
 import type { Engine } from "./engine.js";
 import { type FileSource, getFile, putFile, type PutFileOptions, type StoredFile } from "./files.js";
 import { type Duty, type HandlerOptions, runHandlers } from "./handlers.js";
 import { type Described, type FileInfo, type Job, Reply, type Respond, responder } from "./message.js";
-import { type Ack, type Backlog, type Destination, type Pending, Publisher } from "./publishing.js";
+import { type Ack, type Backlog, checkPublish, type Destination, type Pending, Publisher } from "./publishing.js";
 import type { PublishOptions } from "./publishing.js";
 import { type MessagesOptions, Subscription } from "./subscription.js";
 
@@ -38,10 +38,11 @@ export type Answer = Body | { body: Body; headers?: HeadersInit | undefined };
 /** @internal A room as the library describes it. */
 export interface DescribedRoom {
   subject: string;
+  room_id: string;
   encrypted: boolean;
 }
 
-/** A room. If it was encrypted at the lookup, this object never sends into a plaintext room that replaces it. */
+/** A room. The object never stands for a later room with the same subject. */
 export class Room {
   readonly subject: string;
   readonly encrypted: boolean;
@@ -53,19 +54,19 @@ export class Room {
   readonly #respond: Respond;
 
   /** @internal */
-  constructor(engine: Engine, backlog: Backlog, { subject, encrypted }: DescribedRoom) {
+  constructor(engine: Engine, backlog: Backlog, { subject, room_id, encrypted }: DescribedRoom) {
     this.subject = subject;
     this.encrypted = encrypted;
     this.#engine = engine;
     this.#backlog = backlog;
-    this.#to = { room: subject, encrypted };
+    this.#to = { room: subject, room_id, encrypted };
     this.#publisher = new Publisher(engine, this.#to);
-    this.#respond = responder(engine, encrypted);
+    this.#respond = responder(engine);
   }
 
   /** Publishes a message and waits for its acknowledgement. A cancelled message may still be stored. */
   async publish(body: Body, options: PublishOptions = {}): Promise<Ack> {
-    return await this.#publisher.send(body, options, options.signal);
+    return await this.#publisher.send(body, options, checkPublish(options).signal);
   }
 
   /**
@@ -78,16 +79,17 @@ export class Room {
 
   /** Subscribes to the room. */
   messages(options: MessagesOptions = {}): Subscription {
-    return new Subscription(this.#engine, this.subject, this.#respond, options);
+    return new Subscription(this.#engine, this.subject, this.#respond, options, this.#to);
   }
 
   /** Names a work queue of the room. Nothing is sent before `run`. */
   consumer(name: string, options: ConsumerOptions = {}): Consumer {
-    return new Consumer(this.#engine, this.subject, name, this.#respond, options);
+    return new Consumer(this.#engine, this.subject, name, this.#respond, options, this.#to);
   }
 
   /** Sends a request to one of the room's services, and waits for the reply. */
-  async request(body: Body, { headers, timeout, signal }: RequestOptions = {}): Promise<Reply> {
+  async request(body: Body, options: RequestOptions = {}): Promise<Reply> {
+    const { headers, timeout, signal } = known(options, "headers", "timeout", "signal");
     const timeout_ms = milliseconds("timeout", timeout) ?? REQUEST_TIMEOUT_MS;
     return new Call(this.#engine, {
       step: `request to ${this.subject}`,
@@ -103,6 +105,7 @@ export class Room {
   /** Answers requests with the handler's result until it is stopped. If the handler throws, the reply is `failed`. */
   async serve(handler: (request: Job) => Answer | Promise<Answer>, options: HandlerOptions = {}): Promise<void> {
     callable("handler", handler);
+    known(options, "parallel", "timeout", "signal", "onReady", "onError");
     const handle: Duty["handle"] = async (job) => {
       const answer = await handler(job);
       const isBare = typeof answer !== "object" || isUint8Array(answer);
@@ -120,37 +123,42 @@ export class Room {
   }
 
   /** Writes a file to `path`, readable only for its owner. The path is untouched unless the whole file is verified. */
-  getFile(sequence: number, path: string, { signal }: Abortable = {}): Promise<FileInfo> {
-    return getFile(this.#engine, this.subject, sequence, path, signal);
+  async getFile(sequence: number, path: string, options: Abortable = {}): Promise<FileInfo> {
+    const { signal } = known(options, "signal");
+    return getFile(this.#engine, this.#to, sequence, path, signal);
   }
 
-  async members({ signal }: Abortable = {}): Promise<Member[]> {
+  async members(options: Abortable = {}): Promise<Member[]> {
+    const { signal } = known(options, "signal");
     return new Call(this.#engine, {
       step: `list the members of ${this.subject}`,
-      request: { op: "members", room: this.subject },
+      request: { op: "members", room: this.subject, pinned: this.#to },
       happened: "none",
       signal,
       result: ({ members }: { members: Member[] }) => members,
     }).result;
   }
 
-  async addMember(user: string, { role = "member", signal }: AddMemberOptions = {}): Promise<void> {
+  async addMember(user: string, options: AddMemberOptions = {}): Promise<void> {
+    const { role = "member", signal } = known(options, "role", "signal");
     const request = { op: "add_member", user: text("user", user), role };
     await this.#change(`add ${user} to ${this.subject}`, request, signal);
   }
 
-  async removeMember(user: string, { signal }: Abortable = {}): Promise<void> {
+  async removeMember(user: string, options: Abortable = {}): Promise<void> {
+    const { signal } = known(options, "signal");
     const request = { op: "remove_member", user: text("user", user) };
     await this.#change(`remove ${user} from ${this.subject}`, request, signal);
   }
 
   /** Removes the room with all its messages. */
-  async remove({ signal }: Abortable = {}): Promise<void> {
+  async remove(options: Abortable = {}): Promise<void> {
+    const { signal } = known(options, "signal");
     await this.#change(`remove ${this.subject}`, { op: "remove_room" }, signal);
   }
 
   #change(step: string, fields: object, signal: AbortSignal | undefined): Promise<undefined> {
-    const request = { ...fields, room: this.subject };
+    const request = { ...fields, room: this.subject, pinned: this.#to };
     return new Call(this.#engine, { step, request, happened: "unknown", signal, result: nothing }).result;
   }
 }

@@ -1,8 +1,9 @@
-import { type Abortable, callable, position, type Start, text } from "./arguments.js";
+import { type Abortable, callable, known, position, type Start, text } from "./arguments.js";
 import type { Engine } from "./engine.js";
 import { UnibusError } from "./errors.js";
 import { Items } from "./items.js";
 import { type Described, Message, type Respond } from "./message.js";
+import type { Destination } from "./publishing.js";
 
 /** The notice that a restore of the cluster has lost messages. */
 export interface Cut {
@@ -27,11 +28,12 @@ export class Subscription implements AsyncIterableIterator<Message, undefined>, 
   readonly #onCut: (cut: Cut) => unknown;
 
   /** @internal */
-  constructor(engine: Engine, filter: string, respond: Respond, options: MessagesOptions) {
+  constructor(engine: Engine, filter: string, respond: Respond, options: MessagesOptions, pinned?: Destination) {
+    known(options, "start", "untilEnd", "onCut", "signal");
     const { start = "latest", untilEnd = false, onCut = throwCut, signal } = options;
     callable("onCut", onCut);
     const request = { op: "subscribe", filter: text("filter", filter), start: position(start), until_end: untilEnd };
-    this.#items = new Items(engine, { step: `subscribe to ${filter}`, request, signal });
+    this.#items = new Items(engine, { step: `subscribe to ${filter}`, request: { ...request, pinned }, signal });
     this.#respond = respond;
     this.#onCut = onCut;
   }

@@ -145,3 +145,22 @@ check("a service answers, and tells a requester only the type of its failure", a
   assert.doesNotMatch(failed.text, /door code/);
   assert.deepEqual([reply.failed, reply.text, reply.headers["n"]], [false, "HELLO", "1"]);
 });
+
+check("a generator function acknowledges nothing", async () => {
+  function* plain(): Generator<number> {
+    yield 1;
+  }
+  async function* asynchronous(): AsyncGenerator<number> {
+    yield await Promise.resolve(1);
+  }
+
+  for (const handler of [plain, asynchronous]) {
+    const room = await newRoom();
+    await room.publish("job");
+    const stop = new AbortController();
+    const onError = (): void => stop.abort();
+    await room.consumer("w", { deliveriesMax: 1 }).run(handler, { untilEmpty: true, signal: stop.signal, onError });
+
+    assert.match(await ctl("consumer", "dead", "list", room.subject, "w", "--json"), /TypeError/);
+  }
+});

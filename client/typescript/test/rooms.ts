@@ -5,7 +5,7 @@ import { inspect } from "node:util";
 
 import { connect, type Start } from "unibus";
 
-import { bus, check, duringOutage, failure, newRoom, newService, stored, storedTexts } from "./cluster.js";
+import { bus, check, duringOutage, failure, home, newRoom, newService, stored, storedTexts } from "./cluster.js";
 
 check("a missing profile is named, with a way to get one", async () => {
   const error = await failure(connect("nobody"));
@@ -159,11 +159,46 @@ check("nothing that was meant for an encrypted room goes into its plaintext succ
   assert.deepEqual(await stored(successor), []);
 });
 
+check("neither a room nor a reply reaches a later room with the subject", async () => {
+  const room = await newRoom();
+  await room.publish("question");
+  await using filtered = bus.messages(room.subject, { start: "earliest" });
+  const question = (await filtered.next()).value;
+  assert.ok(question);
+  await room.remove();
+  const later = await bus.ensureRoom(room.subject);
+  await later.publish("precious");
+
+  const calls = [
+    room.request("secret"),
+    room.putFile(Buffer.from("secret"), { name: "secret" }),
+    room.getFile(1, `${home}/stale`),
+    room.messages({ start: "earliest" }).next(),
+    room.consumer("w").run(() => undefined, { untilEmpty: true }),
+    room.members(),
+    room.addMember("admin"),
+    room.removeMember("admin"),
+    room.remove(),
+  ];
+  for (const error of await Promise.all(calls.map(failure))) {
+    assert.equal(error.code, "ROOM_CLOSED", error.message);
+  }
+  for (let attempt = 0; attempt < 3; attempt++) {
+    await failure(room.publish("secret"));
+    await failure(question.reply("secret"));
+  }
+  assert.deepEqual(await storedTexts(later), ["precious"]);
+});
+
 check("wrong arguments are refused without quoting them, and store nothing", async () => {
   const room = await newRoom();
   const calls = [
     room.publish({ secret: "door code" } as never),
     room.publish("x", { ttl: Number.NaN }),
+    room.publish("x", "door code" as never),
+    room.enqueue("x", { key: "door code" } as never),
+    room.remove(AbortSignal.abort() as never),
+    room.members(null as never),
     room.publish("x", { headers: { count: 1 } as never }),
     room.publish("x", { id: "\ud800" }),
     room.publish("x", { signal: new AbortController() as never }),
@@ -182,6 +217,7 @@ check("wrong arguments are refused without quoting them, and store nothing", asy
     assert.deepEqual([error.code, error.happened], ["INVALID", "none"], error.message);
     assert.doesNotMatch(error.message, /door code/);
   }
+  assert.throws(() => room.messages({ from: "earliest" } as never), { code: "INVALID", message: /"from"/ });
   assert.throws(() => room.messages({ start: new Date(Number.NaN) }), { code: "INVALID" });
   assert.deepEqual(await stored(room), []);
 });
