@@ -242,3 +242,30 @@ def test_errors_can_be_passed_between_processes():
     for error in (unibus.Error("INVALID", "no", "safe", remedy="wait"), unibus.Cut(7, "restored")):
         copy = pickle.loads(pickle.dumps(error))
         assert (type(copy), vars(copy), str(copy)) == (type(error), vars(error), str(error))
+
+
+@in_loop
+async def test_close_raises_only_the_failures_that_nobody_has_asked_for(room):
+    large = bytes(2 << 20)
+    with raises("INVALID", "close: 1 of the enqueued"):
+        async with unibus.connect() as bus:
+            found = await bus.room(room.subject)
+            awaited, gathered, ignored = [await found.enqueue(large) for _ in range(3)]
+            await asyncio.wait([awaited, gathered, ignored])
+            await asyncio.gather(gathered, return_exceptions=True)
+            for call in (awaited, found.publish(large)):
+                with raises("INVALID"):
+                    await call
+    assert ignored.exception().code == "INVALID"
+
+
+@in_loop
+async def test_a_room_does_not_stand_for_a_later_one_with_its_subject(room):
+    async with unibus.connect() as bus:
+        stale = await bus.room(room.subject)
+        await stale.remove()
+        await bus.ensure_room(room.subject)
+        working = stale.consumer("w").run(print, until_empty=True)
+        for call in (stale.publish(b""), anext(stale.messages()), working, stale.remove()):
+            with raises("ROOM_CLOSED"):
+                await call

@@ -187,9 +187,60 @@ def test_files_go_from_paths_to_open_files(room, tmp_path):
         assert copy.getvalue() == content
 
 
-def test_a_failed_publish_that_nobody_asks_for_is_logged(room, caplog):
-    room.enqueue(bytes(2 << 20))
-    wait_until(lambda: "never retrieved" in caplog.text)
+def test_a_failed_publish_that_nobody_asks_for_is_logged_and_raised_by_close(room, caplog):
+    with raises("INVALID", "close: 1 of the enqueued"), unibus.sync.connect() as bus:
+        found = bus.room(room.subject)
+        with raises("INVALID"):
+            found.enqueue(bytes(2 << 20)).result()
+        with raises("INVALID"):
+            found.publish(bytes(2 << 20))
+        found.enqueue(bytes(2 << 20))
+        wait_until(lambda: "never retrieved" in caplog.text)
+    bus.close()
+
+
+def test_a_file_arrives_whole_in_a_target_that_takes_a_part_at_a_time(room):
+    class Narrow(io.BytesIO):
+        def write(self, piece):
+            return super().write(piece[:3])
+
+    class Blocked(io.RawIOBase):
+        def write(self, piece):
+            return None
+
+    stored = room.put_file(io.BytesIO(b"0123456789"), name="digits")
+    copy = Narrow()
+    room.get_file(stored.sequence, copy)
+    assert copy.getvalue() == b"0123456789"
+    with pytest.raises(BlockingIOError):
+        room.get_file(stored.sequence, Blocked())
+
+
+def test_neither_a_room_nor_an_answer_reaches_a_later_room_with_the_subject(bus, room):
+    room.publish(b"question")
+    question = next(room.messages(start="earliest"))
+    room.remove()
+    later = bus.ensure_room(room.subject)
+    later.publish(b"precious")
+
+    for call in (
+        lambda: later.publish(b"answer", reply_to=question),
+        lambda: room.request(b"secret"),
+        lambda: room.put_file(io.BytesIO(), name="secret"),
+        lambda: room.get_file(1, io.BytesIO()),
+        lambda: next(room.messages(start="earliest")),
+        lambda: room.consumer("w").run(print, until_empty=True),
+        lambda: room.add_member("bob"),
+        lambda: room.remove_member("bob"),
+        room.members,
+        room.remove,
+    ):
+        with raises("ROOM_CLOSED"):
+            call()
+    for _ in range(3):
+        with pytest.raises(unibus.Error):
+            room.publish(b"secret")
+    assert bodies(later) == [b"precious"]
 
 
 def test_bad_arguments_are_refused_and_change_nothing(bus, room, plain, tmp_path):

@@ -104,7 +104,8 @@ class Bus:
     async def close(self, timeout: float = 10) -> None:
         """Waits for the publishes in flight, and ends all other calls. Closing again does nothing.
 
-        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`. The bus is closed in any case.
+        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`, and otherwise the error of an
+        enqueued message whose answer nobody has asked for. The bus is closed in any case.
         """
         await self._connection.close(timeout)
 
@@ -123,11 +124,10 @@ class Bus:
 
 
 class Room(BaseRoom):
-    """A room that `Bus.room`, `ensure_room` or `rooms` has found."""
+    """A room that `Bus.room`, `ensure_room` or `rooms` has found. It never stands for a later one with its subject."""
 
     def __init__(self, bus: Bus, fields: Fields) -> None:
         super().__init__(fields)
-        self._bus = bus
         self._connection = bus._connection
 
     async def publish(
@@ -163,7 +163,8 @@ class Room(BaseRoom):
 
     def messages(self, *, start: Start = "latest", until_end: bool = False) -> Subscription:
         """Subscribes to the room. With `until_end`, iteration ends after the stored messages."""
-        return self._bus.messages(self.subject, start=start, until_end=until_end)
+        request = _requests.subscribe(self.subject, start, until_end, self._to)
+        return Subscription(Items(self._connection, request, has_credit=True))
 
     def consumer(
         self,
@@ -176,9 +177,8 @@ class Room(BaseRoom):
         deliveries_max: int | None = None,
     ) -> Consumer:
         """Describes a work queue of the room, as `Bus.consumer` does."""
-        return self._bus.consumer(
-            self.subject, name, start=start, key=key, ack_wait=ack_wait, retry=retry, deliveries_max=deliveries_max
-        )
+        fields = _requests.consumer(self.subject, name, start, key, ack_wait, retry, deliveries_max)
+        return Consumer(self._connection, fields | {"pinned": self._to})
 
     async def request(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
         """Sends a request to one of the room's services, and returns its reply. Check `Reply.failed`."""
@@ -216,32 +216,32 @@ class Room(BaseRoom):
 
         An open binary file gets the content as it arrives, so discard it if the call raises.
         """
-        request = encode("get_file", room=self.subject, sequence=sequence)
+        request = self._pinned("get_file", sequence=sequence)
         with (
             closing(_files.Download(target)) as download,
             closing(Items(self._connection, request, has_credit=True)) as pieces,
         ):
             while piece := await pieces.next():
-                await asyncio.to_thread(download.file.write, piece[1])
+                await asyncio.to_thread(download.write, piece[1])
             await asyncio.to_thread(download.keep)
             return File(**pieces.stream.result)
 
     async def members(self) -> list[Member]:
         """Returns the members of the room."""
-        fields, _ = await self._connection.call(encode("members", room=self.subject))
+        fields, _ = await self._connection.call(self._pinned("members"))
         return [Member(**member) for member in fields["members"]]
 
     async def add_member(self, user: str, role: Role = "member") -> None:
         """Adds a user, who also gets the room's history if the room shares it."""
-        await self._connection.call(encode("add_member", room=self.subject, user=user, role=role))
+        await self._connection.call(self._pinned("add_member", user=user, role=role))
 
     async def remove_member(self, user: str) -> None:
         """Removes a user, who cannot read later messages."""
-        await self._connection.call(encode("remove_member", room=self.subject, user=user))
+        await self._connection.call(self._pinned("remove_member", user=user))
 
     async def remove(self) -> None:
         """Removes the room with all its messages."""
-        await self._connection.call(encode("remove_room", room=self.subject))
+        await self._connection.call(self._pinned("remove_room"))
 
 
 @final

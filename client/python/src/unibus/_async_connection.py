@@ -4,12 +4,12 @@ import asyncio
 import inspect
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from typing import Any
 
 from . import _requests, _tasks
 from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, log
+from ._errors import Error, Unseen, log
 from ._values import Ack
 
 
@@ -19,6 +19,7 @@ class Connection:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.engine = Engine()
+        self.unseen = Unseen()
         self._weight = 0
         self._waiting: deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]] = deque()
         self._descriptor = self.engine.descriptor()
@@ -94,6 +95,7 @@ class Connection:
             await self._call(request)
         finally:
             self.stop()
+        self.unseen.check()
 
     def stop(self) -> None:
         """Ends all calls at once."""
@@ -115,6 +117,40 @@ class Answer:
             self.future.set_result((kind, text, body))
 
 
+class AckFuture(asyncio.Future[Ack]):
+    """The future of a publish. Its failure is left for `close` to report until the program asks for the answer."""
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(loop=connection.loop)
+        self._unseen = connection.unseen
+        self._is_seen = False
+        self._is_counted = False
+
+    def fail(self, error: Error) -> None:
+        self.set_exception(error)
+        if not self._is_seen:
+            self._is_counted = True
+            self._unseen.add(error)
+
+    def _see(self) -> None:
+        self._is_seen = True
+        if self._is_counted:
+            self._is_counted = False
+            self._unseen.remove()
+
+    def __await__(self) -> Generator[Any, None, Ack]:
+        self._see()
+        return super().__await__()
+
+    def result(self) -> Ack:
+        self._see()
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self._see()
+        return super().exception()
+
+
 class Publish:
     """Receives the answer to a publish, which holds its share of the window even if nobody waits for it."""
 
@@ -122,7 +158,7 @@ class Publish:
 
     def __init__(self, connection: Connection, weight: int) -> None:
         self._connection = connection
-        self.future: asyncio.Future[Ack] = asyncio.Future(loop=connection.loop)
+        self.future = AckFuture(connection)
         self.weight = weight
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
@@ -132,7 +168,7 @@ class Publish:
         try:
             fields = fields_of(kind, text)
         except Error as error:
-            self.future.set_exception(error.with_traceback(None))
+            self.future.fail(error.with_traceback(None))
         else:
             self.future.set_result(Ack(fields["sequence"], fields["duplicate"]))
 

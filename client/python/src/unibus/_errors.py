@@ -64,6 +64,30 @@ class DeadLetter(Exception):
         super().__init__(reason)
 
 
+class Unseen:
+    """Counts the enqueued messages of a bus that have failed, and whose answers the program has not asked for."""
+
+    def __init__(self) -> None:
+        # There are two counts, so that the thread that adds needs no lock.
+        self._added = 0
+        self._removed = 0
+        self._first: Error | None = None
+
+    def add(self, error: Error) -> None:
+        if self._added <= self._removed:
+            self._first = error
+        self._added += 1
+
+    def remove(self) -> None:
+        self._removed += 1
+
+    def check(self) -> None:
+        count = self._added - self._removed
+        if count > 0 and (first := self._first) is not None:
+            message = f"close: {count} of the enqueued messages failed, for example with: {first.message}"
+            raise Error(first.code, message, first.retry, "unknown", first.remedy)
+
+
 def closed() -> Error:
     """Returns the error of a call on a closed bus."""
     return Error("INVALID", "the bus is closed", remedy="connect again")

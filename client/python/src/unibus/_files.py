@@ -1,5 +1,7 @@
 """The local ends of uploads and downloads."""
 
+import errno
+import io
 import os
 import tempfile
 from collections.abc import Iterator
@@ -43,6 +45,17 @@ class Download:
             raise Error("INVALID", f"get_file: {target} is not a regular file", remedy="pass the path of a file")
         descriptor, self._partial = tempfile.mkstemp(".part", ".unibus-", self._path.parent)
         self.file = os.fdopen(descriptor, "wb")
+
+    def write(self, piece: bytes) -> None:
+        """Writes a whole piece, although an unbuffered file may take only a part at a time."""
+        while piece:
+            written: int | None = self.file.write(piece)
+            # An unbuffered file returns None if it would block, and other objects do if they count nothing.
+            if written is None and not isinstance(self.file, io.RawIOBase):
+                return
+            if not written:
+                raise BlockingIOError(errno.EAGAIN, "get_file: the target has taken no bytes; pass a blocking file")
+            piece = piece[written:]
 
     def keep(self) -> None:
         if self._path is not None:

@@ -78,8 +78,8 @@ def ensure_room(room: str, encrypted: bool, stored: bool, signed: bool, share_hi
     return encode("ensure_room", room=room, **policy)
 
 
-def subscribe(filter: str, start: Start, until_end: bool) -> bytes:
-    return encode("subscribe", filter=filter, start=position(start), until_end=until_end)
+def subscribe(filter: str, start: Start, until_end: bool, pinned: Fields | None = None) -> bytes:
+    return encode("subscribe", filter=filter, start=position(start), until_end=until_end, pinned=pinned)
 
 
 def consumer(
@@ -113,7 +113,7 @@ class BaseRoom:
 
     def __init__(self, fields: Fields) -> None:
         self._fields = fields
-        self._to = {"room": self.subject, "encrypted": self.encrypted}
+        self._to = {"room": self.subject, "room_id": fields["room_id"], "encrypted": self.encrypted}
         # Most publishes have no options, and share this request.
         self._plain_publish = encode("publish", to=self._to)
 
@@ -130,6 +130,9 @@ class BaseRoom:
     def __repr__(self) -> str:
         return f"<Room {self.subject}, {'encrypted' if self.encrypted else 'plaintext'}>"
 
+    def _pinned(self, op: str, **fields: object) -> bytes:
+        return encode(op, room=self.subject, pinned=self._to, **fields)
+
     def _publish(self, id: str | None, headers: Headers | None, ttl: float | None, reply_to: Message | None) -> bytes:
         if id is None and headers is None and ttl is None and reply_to is None:
             return self._plain_publish
@@ -144,9 +147,9 @@ class BaseRoom:
         if message.subject != self.subject:
             found = f"publish to {self.subject}: reply_to is a message of {message.subject}"
             raise Error("INVALID", found, remedy="answer in the room of the message")
-        if message.encrypted and not self.encrypted:
-            found = f"publish to {self.subject}: reply_to was encrypted, but a plaintext room has replaced its room"
-            raise Error("ROOM_CLOSED", found, remedy="if the nodes may read the answer, publish it without reply_to")
+        if message._room_id != self._fields["room_id"]:
+            found = f"publish to {self.subject}: reply_to is from another room with this subject, and one was removed"
+            raise Error("ROOM_CLOSED", found, remedy="if the later room may get the answer, publish without reply_to")
         headers = {"unibus-reply-to": str(message.sequence)}
         if "unibus-thread" in message.headers:
             headers["unibus-thread"] = message.headers["unibus-thread"]

@@ -12,7 +12,7 @@ from typing import Any
 
 from . import _requests, _tasks
 from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, log
+from ._errors import Error, Unseen, log
 from ._values import Ack
 
 # Stopping an engine ends the wait at once, so this only has to be long.
@@ -35,6 +35,7 @@ class Connection:
 
     def __init__(self) -> None:
         self.engine = Engine()
+        self.unseen = Unseen()
         weakref.finalize(self, self.engine.stop).atexit = False
         # Publishers take turns to add to `_sent`, and only the reading thread adds to `_answered`.
         self._turn = threading.RLock()
@@ -59,7 +60,7 @@ class Connection:
             self.engine.cancel(call)
         return fields_of(kind, text), body
 
-    def enqueue(self, request: bytes, body: bytes) -> "Pending":
+    def enqueue(self, request: bytes, body: bytes, is_awaited: bool = False) -> "Pending":
         """Begins a publish as soon as the window has space."""
         self.engine.check()
         with self._turn:
@@ -68,7 +69,7 @@ class Connection:
                 # An answer may have come before the flag was set, and then nobody would wake this thread.
                 if self._sent - self._answered >= WINDOW:
                     self._wakeups.get()
-            publish = Publish(self, len(body) + MESSAGE_WEIGHT)
+            publish = Publish(self, len(body) + MESSAGE_WEIGHT, is_awaited)
             self.engine.begin(publish, request, body)
             self._sent += publish.weight
         return Pending(publish)
@@ -88,6 +89,7 @@ class Connection:
             self._call(request)
         finally:
             self.stop()
+        self.unseen.check()
 
     def stop(self) -> None:
         """Ends all calls at once."""
@@ -110,17 +112,23 @@ class Answer:
 class Publish:
     """Receives the answer to a publish, and logs a failure that nobody has asked for."""
 
-    __slots__ = ("answer", "connection", "is_seen", "unanswered", "weight")
+    __slots__ = ("answer", "connection", "is_awaited", "is_seen", "unanswered", "weight")
 
-    def __init__(self, connection: Connection, weight: int) -> None:
+    def __init__(self, connection: Connection, weight: int, is_awaited: bool) -> None:
         self.answer: tuple[int, bytes] | None = None
         self.is_seen = False
+        self.is_awaited = is_awaited
         self.connection = connection
         self.weight = weight
         self.unanswered = threading.Lock()
         self.unanswered.acquire()
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
+        if kind != DONE and not self.is_awaited:
+            try:
+                fields_of(kind, text)
+            except Error as error:
+                self.connection.unseen.add(error.with_traceback(None))
         self.answer = (kind, text)
         self.unanswered.release()
         self.connection.release(self.weight)
@@ -155,6 +163,8 @@ class Pending:
             if not publish.unanswered.acquire(timeout=-1 if timeout is None else max(0, timeout)):
                 raise TimeoutError(f"the publish has no answer after {timeout} s, and may still be stored")
             publish.unanswered.release()
+        if publish.answer[0] != DONE and not publish.is_awaited and not publish.is_seen:
+            publish.connection.unseen.remove()
         publish.is_seen = True
         fields = fields_of(*publish.answer)
         return Ack(fields["sequence"], fields["duplicate"])

@@ -48,7 +48,18 @@ class Member:
 class Message:
     """A message of a room."""
 
-    __slots__ = ("_body", "_time_ms", "encrypted", "error", "file", "headers", "sequence", "subject", "user")
+    __slots__ = (
+        "_body",
+        "_room_id",
+        "_time_ms",
+        "encrypted",
+        "error",
+        "file",
+        "headers",
+        "sequence",
+        "subject",
+        "user",
+    )
 
     def __init__(self, fields: Fields, body: bytes) -> None:
         self.subject: str = fields["subject"]
@@ -62,6 +73,7 @@ class Message:
         """The file that `get_file` fetches with this message's sequence, if there is one."""
         self.error: Error | None = Error(**fields["unreadable"]) if "unreadable" in fields else None
         """The reason why the message cannot be decrypted or verified, or None if it is readable."""
+        self._room_id: str = fields["room_id"]
         self._time_ms: int = fields["time_ms"]
         self._body = body
 

@@ -96,7 +96,8 @@ class Bus:
     def close(self, timeout: float = 10) -> None:
         """Waits for the publishes in flight, and ends all other calls. Closing again does nothing.
 
-        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`. The bus is closed in any case.
+        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`, and otherwise the error of an
+        enqueued message whose answer nobody has asked for. The bus is closed in any case.
         """
         self._connection.close(timeout)
 
@@ -115,11 +116,10 @@ class Bus:
 
 
 class Room(BaseRoom):
-    """A room that `Bus.room`, `ensure_room` or `rooms` has found."""
+    """A room that `Bus.room`, `ensure_room` or `rooms` has found. It never stands for a later one with its subject."""
 
     def __init__(self, bus: Bus, fields: Fields) -> None:
         super().__init__(fields)
-        self._bus = bus
         self._connection = bus._connection
 
     def publish(
@@ -136,7 +136,8 @@ class Room(BaseRoom):
         An interrupted publish may still be stored. The room stores each `id` once, which makes repeating safe.
         `reply_to` makes the message an answer to another one of this room, in that message's thread.
         """
-        return self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body)).result()
+        request = self._publish(id, headers, ttl, reply_to)
+        return self._connection.enqueue(request, to_bytes(body), is_awaited=True).result()
 
     def enqueue(
         self,
@@ -155,7 +156,8 @@ class Room(BaseRoom):
 
     def messages(self, *, start: Start = "latest", until_end: bool = False) -> Subscription:
         """Subscribes to the room. With `until_end`, iteration ends after the stored messages."""
-        return self._bus.messages(self.subject, start=start, until_end=until_end)
+        request = _requests.subscribe(self.subject, start, until_end, self._to)
+        return Subscription(Items(self._connection, request, has_credit=True))
 
     def consumer(
         self,
@@ -168,9 +170,8 @@ class Room(BaseRoom):
         deliveries_max: int | None = None,
     ) -> Consumer:
         """Describes a work queue of the room, as `Bus.consumer` does."""
-        return self._bus.consumer(
-            self.subject, name, start=start, key=key, ack_wait=ack_wait, retry=retry, deliveries_max=deliveries_max
-        )
+        fields = _requests.consumer(self.subject, name, start, key, ack_wait, retry, deliveries_max)
+        return Consumer(self._connection, fields | {"pinned": self._to})
 
     def request(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
         """Sends a request to one of the room's services, and returns its reply. Check `Reply.failed`."""
@@ -208,32 +209,32 @@ class Room(BaseRoom):
 
         An open binary file gets the content as it arrives, so discard it if the call raises.
         """
-        request = encode("get_file", room=self.subject, sequence=sequence)
+        request = self._pinned("get_file", sequence=sequence)
         with (
             closing(_files.Download(target)) as download,
             closing(Items(self._connection, request, has_credit=True)) as pieces,
         ):
             while piece := pieces.next():
-                download.file.write(piece[1])
+                download.write(piece[1])
             download.keep()
             return File(**pieces.stream.result)
 
     def members(self) -> list[Member]:
         """Returns the members of the room."""
-        fields, _ = self._connection.call(encode("members", room=self.subject))
+        fields, _ = self._connection.call(self._pinned("members"))
         return [Member(**member) for member in fields["members"]]
 
     def add_member(self, user: str, role: Role = "member") -> None:
         """Adds a user, who also gets the room's history if the room shares it."""
-        self._connection.call(encode("add_member", room=self.subject, user=user, role=role))
+        self._connection.call(self._pinned("add_member", user=user, role=role))
 
     def remove_member(self, user: str) -> None:
         """Removes a user, who cannot read later messages."""
-        self._connection.call(encode("remove_member", room=self.subject, user=user))
+        self._connection.call(self._pinned("remove_member", user=user))
 
     def remove(self) -> None:
         """Removes the room with all its messages."""
-        self._connection.call(encode("remove_room", room=self.subject))
+        self._connection.call(self._pinned("remove_room"))
 
 
 @final
