@@ -9,15 +9,20 @@ use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::{Credentials, Error, ErrorCode, Unibus};
 
-use super::publishing::check_encrypted;
+use super::destination::id_of;
 use super::reply::{Described, Frame};
-use super::request::{Call, message};
+use super::request::{Call, PinnedCall, message};
 use super::{Context, Shared, files, handlers, invalid, subscribing};
 
 /// Returns the last result of a call.
-pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Error> {
+pub async fn run(PinnedCall { call, pinned }: PinnedCall, body: Bytes, context: Context) -> Result<Frame, Error> {
     let shared = context.shared.clone();
     let bus = shared.bus();
+    let pinned = match pinned {
+        Some(pinned) => Some(pinned.find(bus.clone()?).await?),
+        None => None,
+    };
+
     let value = match call {
         Call::Connect { profile, timeout_ms } => connect(&shared, profile, timeout_ms).await?,
         Call::Close { timeout_ms } => {
@@ -26,17 +31,23 @@ pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Err
             json!({})
         }
 
-        Call::Room { room } => found(&shared, &bus?.room(&room).await?),
+        Call::Room { room } => describe_room(&bus?.room(&room).await?),
         Call::EnsureRoom { room, encrypted, stored, signed, share_history } => {
             let policy =
                 RoomPolicy { encrypt: encrypted, persist: stored, sign: signed, share_history, retention: None };
-            found(&shared, &bus?.ensure_room(&room, policy).await?.room)
+            describe_room(&bus?.ensure_room(&room, policy).await?.room)
         }
-        Call::RemoveRoom { room } => bus?.remove_room(&room).await.map(|()| json!({}))?,
+        Call::RemoveRoom { room } => {
+            match pinned {
+                Some(id) => bus?.client().remove_room(id).await?,
+                None => bus?.remove_room(&room).await?,
+            }
+            json!({})
+        }
         Call::ListRooms { filter } => {
             let filter = filter.as_deref().map(parse_filter).transpose()?;
             let rooms = bus?.client().list_rooms(filter.as_ref()).await?;
-            json!({ "rooms": rooms.iter().map(|room| found(&shared, room)).collect::<Vec<_>>() })
+            json!({ "rooms": rooms.iter().map(describe_room).collect::<Vec<_>>() })
         }
         Call::Members { room } => {
             json!({ "members": bus?.members(&room).await?.iter().map(describe_member).collect::<Vec<_>>() })
@@ -46,10 +57,7 @@ pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Err
 
         Call::Request { to, headers, timeout_ms } => {
             let bus = bus?;
-            // The lookup costs a round trip, so only a room that was seen encrypted has it.
-            if to.encrypted {
-                check_encrypted(&to, &bus.room(&to.room).await?)?;
-            }
+            to.find(bus).await?;
             let reply = bus.request(&to.room, message(headers, body), Duration::from_millis(timeout_ms)).await?;
             let encrypted = shared.is_encrypted(reply.message.room_id).await;
             let value = json!({ "message": Described::of(&reply.message, encrypted, None), "failed": reply.failed });
@@ -59,7 +67,7 @@ pub async fn run(call: Call, body: Bytes, context: Context) -> Result<Frame, Err
             let subscribe = bus?.subscribe(&filter).start(start.into());
             return subscribing::run(if until_end { subscribe.until_end() } else { subscribe }, context).await;
         }
-        Call::Work(work) => return handlers::work(bus?, work, context).await,
+        Call::Work(work) => return handlers::work(bus?, work, pinned, context).await,
         Call::Serve { to, parallel, timeout_ms } => {
             return handlers::serve(bus?, &to, parallel, Duration::from_millis(timeout_ms), context).await;
         }
@@ -101,12 +109,11 @@ async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Res
     Err(error)
 }
 
-/// Describes a room that the host has looked up, and to which its next publishes must go.
-fn found(shared: &Shared, room: &Room) -> Value {
-    shared.lanes.follow(room);
+fn describe_room(room: &Room) -> Value {
     let policy = room.policy.unwrap_or_default();
     json!({
         "subject": room.subject,
+        "room_id": id_of(room),
         "encrypted": policy.encrypt,
         "stored": policy.persist,
         "signed": policy.sign,

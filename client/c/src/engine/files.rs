@@ -3,16 +3,16 @@
 use serde_json::json;
 use unibus_client::{Error, Unibus};
 
-use super::publishing::check_encrypted;
+use super::destination::Destination;
 use super::reply::Frame;
-use super::request::{Destination, Input};
+use super::request::Input;
 use super::subscribing::Flow;
 use super::{Context, invalid};
 
 /// Stores the pieces that the host writes. Each `ready` asks for the next one.
 pub async fn put(bus: &Unibus, to: &Destination, name: &str, mut context: Context) -> Result<Frame, Error> {
     let publisher = bus.publisher(&to.room).await?;
-    check_encrypted(to, publisher.room())?;
+    to.check(publisher.room())?;
     let mut writer = bus.begin_file(&publisher, name).await?;
     loop {
         context.replies.ready();

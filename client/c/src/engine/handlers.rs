@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
-use unibus_client::proto::id::ConsumerName;
+use unibus_client::proto::id::{ConsumerName, RoomId};
 use unibus_client::proto::v1::ConsumerSettings;
 use unibus_client::{ConsumerUpdate, Error, Job, JobError, Received, Unibus, WorkerEvent};
 
 use super::calls::parse_filter;
-use super::publishing::check_encrypted;
+use super::destination::Destination;
 use super::reply::{Described, Frame, Replies, describe_error};
-use super::request::{Destination, Input, Outcome, Position, Settle, Work, message};
+use super::request::{Input, Outcome, Position, Settle, Work, message};
 use super::{Context, Shared, invalid, locked};
 
 /// The tasks of an engine that the host has not settled.
@@ -64,7 +64,7 @@ impl Host {
 
         let item =
             json!({ "task": task, "message": Described::of(&message, encrypted, None), "deliveries": deliveries });
-        self.replies.item(Frame::of(&item).with_body(message.body));
+        self.replies.item(Frame::of(&item).with_body_of(&message));
         settled.await.expect("the sender is kept until it sends")
     }
 
@@ -88,13 +88,21 @@ fn warn(replies: &Replies, error: &Error) {
 }
 
 /// Runs a worker until it is drained.
-pub async fn work(bus: &Unibus, work: Work, Context { shared, replies, inputs }: Context) -> Result<Frame, Error> {
+pub async fn work(
+    bus: &Unibus,
+    work: Work,
+    pinned: Option<RoomId>,
+    Context { shared, replies, inputs }: Context,
+) -> Result<Frame, Error> {
     put_consumer(bus, &work).await?;
     replies.ready();
 
     let mut worker = bus.worker(&work.filter, &work.consumer).parallel(work.parallel).shutdown_on(draining(inputs));
     if let Some(timeout_ms) = work.timeout_ms {
         worker = worker.job_timeout(Duration::from_millis(timeout_ms));
+    }
+    if let Some(room) = pinned {
+        worker = worker.in_room(room);
     }
     if work.until_empty {
         worker = worker.until_empty();
@@ -141,7 +149,7 @@ pub async fn serve(
     timeout: Duration,
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
-    check_encrypted(to, &bus.room(&to.room).await?)?;
+    to.find(bus).await?;
     let service = bus.serve(&to.room).await?.parallel(parallel);
     replies.ready();
 

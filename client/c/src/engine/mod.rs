@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the host is not simulated")]
 
 mod calls;
+mod destination;
 mod files;
 mod handlers;
 mod outbox;
@@ -29,7 +30,7 @@ use handlers::Handlers;
 pub use outbox::{Outbox, Taken};
 use publishing::Lanes;
 use reply::{Frame, Replies};
-use request::{Call, Input, Request};
+use request::{Input, PinnedCall, Request};
 
 /// The version of the functions, calls and results. A host refuses a library of another version.
 pub const ABI_VERSION: u32 = 1;
@@ -115,7 +116,7 @@ impl Engine {
                 Ok(bus) => self.shared.lanes.publish(bus, publish, body, replies),
                 Err(error) => replies.end(Err(error)),
             },
-            Ok(Request::Call(call)) => self.begin(id, call, body, replies),
+            Ok(Request::Call(call)) => self.begin(id, *call, body, replies),
             Ok(Request::Settle(settle)) => self.shared.handlers.settle(settle, body),
             Ok(Request::Input(input)) => {
                 // The call may have ended just now, and its host learns that from the queue.
@@ -131,7 +132,7 @@ impl Engine {
         }
     }
 
-    fn begin(&self, id: u64, call: Call, body: Bytes, replies: Replies) {
+    fn begin(&self, id: u64, call: PinnedCall, body: Bytes, replies: Replies) {
         let (sender, inputs) = mpsc::unbounded_channel();
         let shared = self.shared.clone();
         let context = Context { shared: shared.clone(), replies: replies.clone(), inputs };

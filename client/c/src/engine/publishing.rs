@@ -11,11 +11,11 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use unibus_client::e2e::AckFuture;
-use unibus_client::proto::v1::Room;
 use unibus_client::{Error, ErrorCode, Message, MessageId, RoomPublisher, Unibus};
 
+use super::destination::Destination;
 use super::reply::{Frame, Replies};
-use super::request::{Destination, Publish, message};
+use super::request::{Publish, message};
 use super::{locked, unpanicked};
 
 /// Time without a message after which a lane ends, so that a program can write to any number of rooms.
@@ -34,8 +34,6 @@ pub struct Lanes(Arc<Mutex<BTreeMap<Key, Entrance>>>);
 struct Entrance {
     queue: mpsc::UnboundedSender<Queued>,
     task: JoinHandle<()>,
-    /// The room of the lane's publisher, once it has opened one.
-    room_id: Option<Bytes>,
 }
 
 struct Queued {
@@ -51,19 +49,6 @@ struct Stored {
     duplicate: bool,
 }
 
-/// Refuses a plaintext room that has replaced the encrypted one which the host has seen.
-pub fn check_encrypted(to: &Destination, room: &Room) -> Result<(), Error> {
-    if !to.encrypted || room.policy.is_some_and(|policy| policy.encrypt) {
-        return Ok(());
-    }
-    let message = format!(
-        "room {}: the encrypted room was removed, and a plaintext room has its subject now; nothing was sent. If the \
-         nodes may read your messages, look the room up again",
-        to.room
-    );
-    Err(Error::new(ErrorCode::RoomClosed, message))
-}
-
 impl Lanes {
     /// Queues a message behind the earlier ones for its room.
     pub fn publish(&self, bus: &Unibus, publish: Publish, body: Bytes, replies: Replies) {
@@ -72,16 +57,10 @@ impl Lanes {
         let entrance = lanes.entry((to, ttl_ms)).or_insert_with_key(|key| {
             let (queue, queued) = mpsc::unbounded_channel();
             let lane = Lane { lanes: self.clone(), bus: bus.clone(), key: key.clone(), queued };
-            Entrance { queue, task: tokio::spawn(lane.run()), room_id: None }
+            Entrance { queue, task: tokio::spawn(lane.run()) }
         });
         // A lane removes its entrance before it ends, and only a stopped engine ends it otherwise.
         drop(entrance.queue.send(Queued { id, message: message(headers, body), replies }));
-    }
-
-    /// Ends the lanes of a removed room that had the subject of this one, so that the next publish reaches this room.
-    pub fn follow(&self, room: &Room) {
-        let is_other = |entrance: &Entrance| entrance.room_id.as_ref().is_some_and(|id| *id != room.room_id);
-        locked(&self.0).retain(|(to, _), entrance| to.room != room.subject || !is_other(entrance));
     }
 
     /// Waits until every queued message has its answer.
@@ -141,10 +120,7 @@ impl Lane {
             None => builder,
         });
         let publisher = opened.await?;
-        check_encrypted(to, publisher.room())?;
-        if let Some(entrance) = locked(&self.lanes.0).get_mut(&self.key) {
-            entrance.room_id = Some(publisher.room().room_id.clone());
-        }
+        to.check(publisher.room())?;
         Ok(publisher)
     }
 

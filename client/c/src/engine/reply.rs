@@ -42,6 +42,11 @@ impl Frame {
         Self { body, ..self }
     }
 
+    /// Adds the body of a message. That of a file holds only the file's key and parts, and is left out.
+    pub fn with_body_of(self, message: &Received) -> Self {
+        if message.blob().is_some() { self } else { self.with_body(message.body.clone()) }
+    }
+
     /// The credit that the frame costs.
     pub fn size(&self) -> usize {
         self.json.len() + self.body.len()
@@ -107,6 +112,7 @@ pub fn describe_error(error: &Error) -> Value {
 #[derive(Serialize)]
 pub struct Described<'a> {
     subject: &'a str,
+    room_id: String,
     sequence: u64,
     time_ms: u64,
     user: &'a str,
@@ -123,6 +129,7 @@ impl<'a> Described<'a> {
     pub fn of(message: &'a Received, encrypted: bool, refusal: Option<Refusal>) -> Self {
         Self {
             subject: &message.subject,
+            room_id: message.room_id.to_string(),
             sequence: message.sequence.0,
             time_ms: message.time_ms,
             user: &message.user,

@@ -6,6 +6,7 @@ use unibus_client::proto::position::Sequence;
 use unibus_client::proto::v1::{Header, RoomRole};
 use unibus_client::{Error, Message, Start};
 
+use super::destination::Destination;
 use super::invalid;
 
 /// Names and values of headers, in their order.
@@ -16,7 +17,7 @@ pub enum Request {
     /// A call that keeps its order among the publishes to its room.
     Publish(Publish),
     /// A call that runs by itself.
-    Call(Call),
+    Call(Box<PinnedCall>),
     /// Input for the running call that has the request's id.
     Input(Input),
     /// The result of a handler.
@@ -42,15 +43,6 @@ impl Request {
     }
 }
 
-/// The room to which a call writes.
-#[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Destination {
-    pub room: String,
-    /// True if the host has seen the room encrypted. A plaintext room that has replaced it is then refused.
-    #[serde(default)]
-    pub encrypted: bool,
-}
-
 /// A message to publish; the request's body is its body.
 #[derive(Deserialize)]
 pub struct Publish {
@@ -61,9 +53,17 @@ pub struct Publish {
     pub ttl_ms: Option<u64>,
 }
 
+/// A call, and the room that its subject must still stand for.
+#[derive(Deserialize)]
+pub struct PinnedCall {
+    #[serde(flatten)]
+    pub call: Call,
+    pub pinned: Option<Destination>,
+}
+
 /// The calls other than `publish`.
 #[derive(Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(tag = "op", rename_all = "snake_case")]
 pub enum Call {
     Connect { profile: Option<String>, timeout_ms: Option<u64> },
     Close { timeout_ms: u64 },
@@ -84,7 +84,6 @@ pub enum Call {
 
 /// A worker, and the consumer that is created for it unless one has this name.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Work {
     pub filter: String,
     pub consumer: String,

@@ -53,7 +53,7 @@ pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error>
         let frame = match item {
             Ok((Item::Message(message), refusal)) => {
                 let encrypted = shared.is_encrypted(message.room_id).await;
-                Frame::of(&Delivered { message: Described::of(&message, encrypted, refusal) }).with_body(message.body)
+                Frame::of(&Delivered { message: Described::of(&message, encrypted, refusal) }).with_body_of(&message)
             }
             Ok(_) => continue,
             Err(error) => {
