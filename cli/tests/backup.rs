@@ -70,7 +70,7 @@ fn damaged_files_are_replaced(dev: &Dev) {
     dev.ok("for file in folder/files/*; do printf X | dd of=$file bs=1 seek=40 conv=notrunc; done");
     dev.fails("unibusctl backup verify folder", &[1]);
     assert!(dev.fails("unibusctl backup list folder", &[0]).contains("the contents were not read"));
-    assert!(dev.ok("unibusctl backup list folder").contains("\tcomplete, not verified\t"));
+    assert!(dev.ok("unibusctl backup list folder").contains("\twhole (not verified)\t"));
     // Groups in which nothing has happened since have the same files.
     let said = String::from_utf8(dev.sh("unibusctl backup create folder --keep 1").stderr).unwrap();
     assert!(said.contains("found altered bytes") && said.contains("fetching it again"), "{said}");

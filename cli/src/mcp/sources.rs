@@ -179,7 +179,9 @@ impl Sources {
         let start = if since > room.floor { Start::Sequence(Sequence(since)) } else { Start::Earliest };
         let jobs = self.open(subject, start).await?;
         // The consumer of an earlier membership would deliver the messages from the time between.
-        self.bus.client().skip_consumer(subject, &inbox_name(), Sequence(since.max(room.floor))).await?;
+        if let Start::Sequence(since) = start {
+            self.bus.client().skip_consumer(subject, &inbox_name(), since).await?;
+        }
         Ok(Some(jobs))
     }
 

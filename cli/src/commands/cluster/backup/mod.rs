@@ -98,7 +98,7 @@ fn list(dir: &Path, out: Output) -> Result<()> {
             Err(error) => (error.to_string(), 0, String::new()),
         };
         objects.push(json!({ "name": name, "cluster": cluster, "bytes": total, "state": state, "verified": false }));
-        let state = if state == "whole" { "complete, not verified".into() } else { state };
+        let state = if state == "whole" { "whole (not verified)".into() } else { state };
         rows.push(vec![name, bytes(total), state, cluster]);
     }
     if out.json {
@@ -107,7 +107,7 @@ fn list(dir: &Path, out: Output) -> Result<()> {
     out.table(&[("backup", 0), ("size", 1), ("state", 0), ("cluster", 2)], &rows)?;
     if !rows.is_empty() {
         out.hint(format!(
-            "`complete` means that every file is there with the right size, but the contents were not read\nnext: \
+            "`whole` means that every file is there with the right size, but the contents were not read\nnext: \
              unibusctl backup verify {}",
             shell_word(&dir.to_string_lossy())
         ));
