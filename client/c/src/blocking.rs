@@ -236,7 +236,8 @@ pub unsafe extern "C" fn unibus_subscribe(
 pub unsafe extern "C" fn unibus_next(subscription: *mut UnibusSubscription, wait_ms: u32) -> *mut c_char {
     // SAFETY: the subscription was opened and not closed, and no other thread uses it.
     let subscription = unsafe { &mut *subscription };
-    let (runtime, wait) = (subscription.runtime.clone(), Duration::from_millis(wait_ms.into()));
+    let runtime = subscription.runtime.clone();
+    let wait = Duration::from_millis(wait_ms.into());
     runtime.block_on(subscription.next(wait)).transpose().map_or(std::ptr::null_mut(), answer)
 }
 

@@ -1,7 +1,7 @@
 //! The scenarios. Each one starts its own drivers and uses its own rooms.
 //!
-//! Where languages meet, `unibusctl` first checks the work of each one alone. A language that fails that check is left
-//! out, so that its fault is not blamed on the others.
+//! A scenario in which the SDKs read each other's output first checks each SDK's output with `unibusctl`. An SDK that
+//! fails this check is left out of the rest, so that its fault is not blamed on the others.
 
 mod access;
 mod errors;
