@@ -12,6 +12,7 @@
 //! - `restore`: the signed notice of a restore;
 //! - [`signed`]: signed documents;
 //! - [`message_signature`]: the signatures of messages in signed rooms;
+//! - [`state`]: the signatures of keys, locks and schedules; [`timetable`]: the times at which schedules fire;
 //! - [`version`]: the version of this build.
 
 pub mod audit;
@@ -37,9 +38,11 @@ pub mod progress;
 #[cfg(feature = "files")]
 pub mod restore;
 pub mod signed;
+pub mod state;
 #[cfg(feature = "hash")]
 pub mod stored;
 pub mod subject;
+pub mod timetable;
 pub mod version;
 mod wire;
 

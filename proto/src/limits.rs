@@ -210,6 +210,34 @@ pub const ERASING_MAX: u32 = 1_000;
 pub const JOBS_KEPT_FOR_SUCCESSOR: Duration = Duration::from_secs(60 * 60);
 /// Longest time between a deletion and the beginning of the wipe that removes its bytes from the nodes' files.
 pub const WIPE_DELAY_MAX: Duration = Duration::from_secs(30 * 60);
+/// Maximum length of the name of a key, a lock or a schedule, in bytes.
+pub const STATE_NAME_BYTES_MAX: usize = 255;
+/// Maximum size of a key's value, of a lock's value and of a scheduled message's body, before encryption.
+pub const STATE_VALUE_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of keys, locks and schedules in a room.
+pub const ROOM_STATE_ENTRIES_MAX: u64 = 200_000;
+/// Maximum size of a room's keys, locks and schedules, with their names and signatures.
+pub const ROOM_STATE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of keys, locks and schedules in all rooms of a shard.
+pub const SHARD_STATE_ENTRIES_MAX: u64 = 500_000;
+/// Maximum size of the keys, locks and schedules in all rooms of a shard.
+pub const SHARD_STATE_BYTES_MAX: u64 = 256 << 20;
+/// Time for which a room keeps the changes of its state. A watcher that is further behind starts again with a snapshot.
+pub const STATE_HISTORY_LIFETIME: Duration = Duration::from_secs(60 * 60);
+/// Maximum size of the changes that a room keeps for watchers.
+pub const ROOM_STATE_HISTORY_BYTES_MAX: u64 = 16 << 20;
+/// Size of the changes in all rooms of a shard above which a room that is written to keeps only 256 KiB of its own.
+pub const SHARD_STATE_HISTORY_BYTES_MAX: u64 = 64 << 20;
+/// Least time for which a repeated write of a key, a lock or a schedule gets its first answer.
+pub const STATE_WRITER_LIFETIME: Duration = Duration::from_secs(5 * 60);
+/// Maximum number of writers of a room's state that are remembered. Each concurrent write of a program takes one.
+pub const ROOM_STATE_WRITERS_MAX: u64 = 200_000;
+/// Shortest time to live of a lock.
+pub const LOCK_TTL_MIN: Duration = Duration::from_secs(10);
+/// Longest time to live of a lock. No lock is granted for this long after a restore.
+pub const LOCK_TTL_MAX: Duration = Duration::from_secs(300);
+/// Shortest period of a schedule.
+pub const SCHEDULE_PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Default number of shards in a new cluster.
 pub const SHARDS_DEFAULT: u32 = 8;
 /// Largest number of shard groups.

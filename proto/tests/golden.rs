@@ -90,10 +90,13 @@ fn every_kind_of_command() {
             Command::MessageErase(_) => "message-erase",
             Command::KeyringPut(_) => "keyring-put",
             Command::WrapsAdd(_) => "wraps-add",
+            Command::StateWrite(_) => "state-write",
+            Command::LockRenew(_) => "lock-renew",
+            Command::StateTick(_) => "state-tick",
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 50, "one of each kind");
+    assert_eq!(ex::commands().len(), 53, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -103,7 +106,7 @@ fn fields_of_restores() {
     let notice = Some(ex::restore_notice());
     check(
         "recovery-with-notice",
-        &log::Recovery { node_id: 1, nodes: vec![], history: ex::AT, notice: notice.clone() },
+        &log::Recovery { node_id: 1, nodes: vec![], history: ex::AT, notice: notice.clone(), revisions_from: 0 },
     );
     check("consumer-ack-history", &log::ConsumerAck { history: Some(0), ..ex::consumers::failed() });
     let restores = vec![row::RestoreRow { history: ex::AT, at_ms: ex::AT + 1, notice }];
@@ -218,11 +221,13 @@ fn every_kind_of_reply() {
             Reply::Sent(_) => "sent",
             Reply::Consumer(_) => "consumer",
             Reply::Fetched(_) => "fetched",
+            Reply::State(_) => "state",
+            Reply::Lock(_) => "lock",
             Reply::CommandBatch(_) => "command-batch",
         };
         check(&format!("reply-{name}"), &log::Reply { at_ms: ex::AT, reply: Some(reply) });
     }
-    assert_eq!(ex::replies().len(), 14, "one of each kind");
+    assert_eq!(ex::replies().len(), 16, "one of each kind");
 }
 
 #[test]
@@ -275,6 +280,27 @@ fn every_row() {
     check("row-group-revocations", &row::GroupRow { revocations: 5, ..group.clone() });
     check("row-group-recoveries", &row::GroupRow { recoveries: 1, ..group.clone() });
     check("row-group-access", &row::GroupRow { access_version: 7, ..group });
+}
+
+#[test]
+fn rows_of_state() {
+    let size = row::StateSize { keys: 1, locks: 2, schedules: 3, bytes: 4, history_bytes: 5, suspended: 6 };
+    let state = row::ShardState {
+        revision: 7,
+        restored_revision: 8,
+        size: Some(size),
+        firings: 9,
+        awaits_start: true,
+        started_ms: 10,
+    };
+    check("row-group-state", &row::GroupRow { state: Some(state), ..row::GroupRow::default() });
+    let room = row::RoomStateRow { size: Some(size), floor: 7, removed_revision: 8, trim_due_ms: ex::AT, writers: 9 };
+    check("row-room-state", &room);
+    check("row-state-entry", &ex::state::entry());
+    check("row-state-changes", &row::ChangesRow { changes: vec![ex::state::entry()] });
+    let answer = Some(ex::state::answer());
+    check("row-state-writer", &row::StateWriterRow { number: 1, digest: 2, answer, reject: None, is_idle: true });
+    check("row-keyring-entries", &row::KeyringRow { entries: 3, ..ex::keys::keyring_row() });
 }
 
 #[test]

@@ -58,6 +58,6 @@ mod watched;
 
 pub use group::{Committed, Group, GroupStatus, NotApplied, ProposeError, Role};
 pub use identity::Identity;
-pub use replica::AppliedEntry;
+pub use replica::{AppliedEntry, GroupMachine};
 pub use segment::TimelineError;
 pub use store::{RaftTiming, Store, StoreConfig};

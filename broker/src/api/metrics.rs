@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use unibus_proto::id::GroupId;
+use unibus_proto::row::ShardState;
 use unibus_proto::v1::{Consumer, NodeStatus};
 use unibus_raft_store::durations::Durations;
 
@@ -42,6 +43,10 @@ pub struct Sample {
     pub problems: u64,
     /// Backlogs of consumers, and watched rooms.
     pub figures: Figures,
+    /// The keys, locks and schedules of each shard.
+    pub state: Vec<(GroupId, ShardState)>,
+    /// Calls that wait for changes of those.
+    pub watchers: u64,
 }
 
 /// Silence after which a member counts as getting nothing from a group's leader: heartbeats come several times a
@@ -93,6 +98,7 @@ pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
     peers(&mut registry, &sample.peers);
     consumers(&mut registry, &sample.figures);
     rooms(&mut registry, &sample.figures);
+    state(&mut registry, sample);
     groups(&mut registry, status);
     let mut text = String::new();
     encode(&mut text, &registry)?;
@@ -209,6 +215,39 @@ fn rooms(registry: &mut Registry, figures: &Figures) {
     }
     registry.register("room_silent_seconds", "Time since the last message of a watched room", silent);
     registry.register("watched_rooms", "Rooms that a filter of metrics.rooms selects", selected);
+}
+
+fn state(registry: &mut Registry, sample: &Sample) {
+    let [keys, locks, schedules, suspended, bytes, history] =
+        std::array::from_fn(|_| Family::<Labels, Integers>::default());
+    let firings = Family::<Labels, Counter>::default();
+    for (shard, state) in &sample.state {
+        let labels = [("group", shard.to_string())];
+        let size = state.size.unwrap_or_default();
+        let set = |family: &Family<Labels, Integers>, value| {
+            family.get_or_create(&labels).set(signed(value));
+        };
+        set(&keys, size.keys);
+        set(&locks, size.locks);
+        set(&schedules, size.schedules);
+        set(&suspended, size.suspended);
+        set(&bytes, size.bytes);
+        set(&history, size.history_bytes);
+        firings.get_or_create(&labels).inc_by(state.firings);
+    }
+    registry.register("state_keys", "Keys in the rooms of the shard", keys);
+    registry.register("state_locks", "Locks that are held in the rooms of the shard", locks);
+    registry.register("state_schedules", "Schedules in the rooms of the shard, with delayed messages", schedules);
+    registry.register("state_suspended_schedules", "Schedules that have stopped firing", suspended);
+    registry.register("state_bytes", "Size of the shard's keys, locks and schedules", bytes);
+    registry.register("state_history_bytes", "Size of the changes that the shard keeps for watchers", history);
+    registry.register("state_firings", "Messages that the shard's schedules have published", firings);
+    gauge(
+        registry,
+        "state_watchers",
+        "Calls that wait for changes of keys, locks or schedules",
+        signed(sample.watchers),
+    );
 }
 
 fn gauge(registry: &mut Registry, name: &str, help: &str, value: i64) {

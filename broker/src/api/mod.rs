@@ -29,6 +29,7 @@ mod remote;
 mod restores;
 mod rooms;
 pub mod server;
+mod state;
 mod status;
 mod users;
 mod work;
@@ -52,6 +53,7 @@ use unibus_proto::v1::message_service_server::MessageServiceServer;
 use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
+use unibus_proto::v1::state_service_server::StateServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
 use unibus_proto::v1::work_service_server::WorkServiceServer;
 use unibus_raft_store::env::Env;
@@ -89,6 +91,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(RestoreServiceServer))
         .add_service(limited!(RoomServiceServer))
         .add_service(limited!(ErasureServiceServer))
+        .add_service(limited!(StateServiceServer))
         .add_service(limited!(MessageServiceServer))
         .add_service(limited!(ConsumerServiceServer))
         .add_service(limited!(ClusterServiceServer))

@@ -21,14 +21,23 @@ pub struct Place<E: Env> {
     pub dir: PathBuf,
 }
 
+/// The known bounds of the part of the log that a restore loses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lost {
+    /// The time at which the backup began, in milliseconds since the Unix epoch.
+    pub backup_ms: u64,
+    /// A revision that no lost change of a key, a lock or a schedule has exceeded; 0 if the clock is a sufficient bound.
+    pub revisions_from: u64,
+}
+
 /// Fills the directories of all nodes of `plan`, so that they start as if they had all stopped at the same moment.
-/// `backup_ms` is the time at which the backup began, and `sign` signs with the cluster's client authority.
+/// `sign` signs with the cluster's client authority.
 pub async fn fill<E: Env>(
     plan: &Plan,
     places: BTreeMap<NodeId, Place<E>>,
     config: &StoreConfig,
     snapshots: Vec<SavedSnapshot>,
-    backup_ms: u64,
+    Lost { backup_ms, revisions_from }: Lost,
     sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<(), String> {
     let mut minted = BTreeMap::new();
@@ -50,8 +59,13 @@ pub async fn fill<E: Env>(
          `unibus-node plan` has created, or omit --ca",
     )?;
     notice.signatures.push(signature.into());
-    let recovery =
-        Recovery { node_id: plan.initializer().0, nodes: planned.collect(), history: at_ms, notice: Some(notice) };
+    let recovery = Recovery {
+        node_id: plan.initializer().0,
+        nodes: planned.collect(),
+        history: at_ms,
+        notice: Some(notice),
+        revisions_from,
+    };
     let restored = Restored { snapshots, members: members.clone(), recovery, at_ms };
     let promise = Promise { plan_hash: plan.hash(), initializer: members[&plan.initializer()], formed: Some(members) };
     for (env, dir, (identity, _lock)) in minted.values() {

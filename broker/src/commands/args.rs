@@ -393,6 +393,10 @@ pub struct Restore {
     /// [default: the newest]
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
+    /// Continue revisions and fencing tokens above this number. Needed only if the lost cluster's clocks were ahead of
+    /// this machine's: pass the highest token or revision that any program has seen
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(..1 << 53))]
+    pub revisions_from: Option<u64>,
     /// Show when the backup was taken and what it contains, without restoring it
     #[arg(long)]
     pub dry_run: bool,

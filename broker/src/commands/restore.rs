@@ -213,8 +213,8 @@ async fn continue_from(
     };
     let places = draft.data_dirs().map(|(node, dir)| (node, Place { env: env.clone(), dir })).collect();
     let backup_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
-    restore::fill(&draft.plan, places, &config, snapshots, backup_ms, |notice| draft.client_authority.sign(notice))
-        .await?;
+    let lost = restore::Lost { backup_ms, revisions_from: args.revisions_from.unwrap_or(0) };
+    restore::fill(&draft.plan, places, &config, snapshots, lost, |notice| draft.client_authority.sign(notice)).await?;
     draft.finish().map_err(|error| error.to_string())
 }
 

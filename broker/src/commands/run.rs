@@ -202,6 +202,8 @@ impl Probe for NodeProbe {
             let (own, peers) = cluster.nodes.into_iter().partition(|node| node.node_id == cluster.node_id);
             Sample {
                 status: Vec::pop(&mut { own }).unwrap_or_else(|| service.local_status()),
+                state: service.state_sizes(),
+                watchers: service.watchers() as u64,
                 wal_rounds_total: stats.rounds,
                 wal_bytes_total: stats.bytes,
                 connections: self.connections.open() as u64,

@@ -149,6 +149,11 @@ impl<E: Env> Service<E> {
         self.inner.registry.count()
     }
 
+    /// Number of calls that wait for changes of keys, locks or schedules.
+    pub fn watchers(&self) -> usize {
+        self.inner.registry.watchers().count()
+    }
+
     /// Has idle subscriptions check whether this node can still serve them.
     pub(crate) fn wake_subscriptions(&self) {
         self.inner.registry.to_all(|| fanout::Item::Lease);

@@ -5,6 +5,7 @@
 //! with refused commands, a revocation would be refused too; queued behind them, it would wait for their refusal.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use prost::Message;
@@ -88,13 +89,34 @@ fn next_entry<E: Env>(queue: &mut VecDeque<Waiting<E>>) -> Vec<Waiting<E>> {
     entry
 }
 
+/// Returns true if `queued` commands may leave while `entries` with `commands` in all are in flight.
+///
+/// An entry costs each node a write and an fsync, however small it is. On a local network a few commands therefore wait
+/// behind many, until they are their share of the pipeline or an entry returns.
+fn may_leave(queued: usize, entries: usize, commands: usize, round_trip: Duration) -> bool {
+    let extra = extra_depth(round_trip);
+    let is_share = queued * (IN_FLIGHT_MAX - 1) >= commands;
+    queued > 0 && (entries <= extra || (entries < IN_FLIGHT_MAX + extra && is_share))
+}
+
 /// Proposes the commands of one lane of a group until the queue closes.
 pub(super) async fn drive<E: Env>(shards: Shards<E>, group: GroupId, waiting: mpsc::UnboundedReceiver<Waiting<E>>) {
-    let take = |queue: &mut VecDeque<Waiting<E>>, in_flight| {
+    let commands = &AtomicUsize::new(0);
+    let take = |queue: &mut VecDeque<Waiting<E>>, entries| {
         // The caller has gone, and nothing was proposed for it.
         queue.retain(|waiting| !waiting.answer.is_closed());
-        let may_leave = !queue.is_empty() && in_flight < IN_FLIGHT_MAX + extra_depth(shards.peers().round_trip());
-        may_leave.then(|| propose(shards.clone(), group, next_entry(queue)))
+        if !may_leave(queue.len(), entries, commands.load(Relaxed), shards.peers().round_trip()) {
+            return None;
+        }
+
+        let entry = next_entry(queue);
+        let count = entry.len();
+        commands.fetch_add(count, Relaxed);
+        let proposal = propose(shards.clone(), group, entry);
+        Some(async move {
+            proposal.await;
+            commands.fetch_sub(count, Relaxed);
+        })
     };
     entries::drive(waiting, take).await;
 }
@@ -161,6 +183,15 @@ mod tests {
         assert_eq!(next_entry(&mut queue).len(), 2, "those came together");
         assert_eq!(next_entry(&mut queue).len(), 2, "these have their own time");
         assert!(next_entry(&mut queue).is_empty());
+    }
+
+    #[test]
+    fn only_a_busy_local_lane_lets_commands_wait_for_others() {
+        let local = Duration::ZERO;
+        assert!((0..IN_FLIGHT_MAX).all(|single| may_leave(1, single, single, local)));
+        assert!(!may_leave(100, IN_FLIGHT_MAX, IN_FLIGHT_MAX, local));
+        assert!(!may_leave(9, 1, 30, local) && may_leave(10, 1, 30, local));
+        assert!(may_leave(1, 10, 300, Duration::from_millis(150)));
     }
 
     #[test]

@@ -16,11 +16,13 @@ mod refusals;
 mod space;
 mod staleness;
 mod stall;
+mod state_tick;
 mod tick;
 mod transfer;
 mod window;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
@@ -77,6 +79,8 @@ struct Slot<E: Env> {
     staleness: Staleness<E>,
     /// Held while the leadership is handed over: openraft silently accepts a second transfer.
     handing_over: tokio::sync::Mutex<()>,
+    /// Set while a task waits for the next deadlines of the rooms' state.
+    awaits_state: AtomicBool,
 }
 
 impl<E: Env> Shards<E> {
@@ -89,7 +93,16 @@ impl<E: Env> Shards<E> {
             runs.push((publishes, lanes));
             let (clock, barrier, handing_over) =
                 (LogClock::default(), Barrier::default(), tokio::sync::Mutex::default());
-            Slot { group, clock, barrier, batcher, commands, staleness: Staleness::new(), handing_over }
+            Slot {
+                group,
+                clock,
+                barrier,
+                batcher,
+                commands,
+                staleness: Staleness::new(),
+                handing_over,
+                awaits_state: false.into(),
+            }
         });
         let slots = slots.collect();
         let (budget, command_budget) = (Budget::of_publishes(), Budget::of_commands());

@@ -125,6 +125,7 @@ pub(super) fn is_little(command: &Command) -> bool {
         // Without new bundles it only ends devices, which is how a user locks out a stolen one.
         Command::DeviceListPut(put) => put.bundles.is_empty(),
         Command::GrantChange(change) => change.removes,
+        Command::StateWrite(write) => write.request.as_ref().is_some_and(|request| request.content.is_none()),
         Command::FilterChange(change) => change.kind() == unibus_proto::log::filter_change::Kind::Remove,
         Command::ClusterInit(_)
         | Command::UserChange(_)
@@ -136,6 +137,8 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::RoomForget(_)
         | Command::RoomPurge(_)
         | Command::Tick(_)
+        | Command::StateTick(_)
+        | Command::LockRenew(_)
         | Command::SegmentSealed(_)
         | Command::WipeBegin(_)
         | Command::MessageErase(_)

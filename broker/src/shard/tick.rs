@@ -45,6 +45,7 @@ impl<E: Env> Shards<E> {
         if slot.group.leader() != Some(self.node()) {
             return Ok(());
         }
+        self.follow_state_deadlines(group)?;
         self.cut_spent_segment(group).await?;
         self.begin_due_wipe(group).await?;
         self.seal_segments(group).await?;

@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -171,6 +171,15 @@ pub mod proposal {
         /// meta: changes the addresses of a node. Known from level 9 on.
         #[prost(message, tag = "70")]
         NodeMove(super::NodeMove),
+        /// shard, level 12: puts or deletes a key, a lock or a schedule.
+        #[prost(message, tag = "80")]
+        StateWrite(super::StateWrite),
+        /// shard, level 12: renews a lock.
+        #[prost(message, tag = "81")]
+        LockRenew(super::LockRenew),
+        /// shard, level 12: expires keys and locks, and fires schedules.
+        #[prost(message, tag = "82")]
+        StateTick(super::StateTick),
     }
 }
 /// A node of the plan.
@@ -757,6 +766,9 @@ pub struct Recovery {
     /// The signed notice, which meta keeps; not set after `unibus-node recover`, which has no authority to sign it.
     #[prost(message, optional, tag = "4")]
     pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
+    /// A revision that those of the rooms' state continue above; 0 = only above the time of the restore.
+    #[prost(uint64, tag = "5")]
+    pub revisions_from: u64,
 }
 /// Stores the signed notice of a restore.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -969,7 +981,7 @@ pub struct Reply {
     /// Exactly one.
     #[prost(
         oneof = "reply::Reply",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20"
     )]
     pub reply: ::core::option::Option<reply::Reply>,
 }
@@ -1017,6 +1029,12 @@ pub mod reply {
         /// The delivered messages.
         #[prost(message, tag = "14")]
         Fetched(super::FetchReply),
+        /// To StateWrite.
+        #[prost(message, tag = "15")]
+        State(super::super::super::v1::WriteStateResponse),
+        /// To LockRenew.
+        #[prost(message, tag = "16")]
+        Lock(super::super::super::v1::RenewLockResponse),
         /// For each command of the batch, in order.
         #[prost(message, tag = "20")]
         CommandBatch(super::CommandBatchReply),
@@ -1185,4 +1203,43 @@ pub struct MessageErase {
     /// The sequence of the message.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
+}
+/// Puts or deletes an entry of a room's state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateWrite {
+    /// The client's request.
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<super::super::v1::WriteStateRequest>,
+    /// The requesting user.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The requesting device (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// For a schedule: the time that most clocks agree on, from which its first occurrence is found.
+    #[prost(uint64, tag = "4")]
+    pub agreed_ms: u64,
+}
+/// Renews a lock.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockRenew {
+    /// The client's request.
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<super::super::v1::RenewLockRequest>,
+    /// The requesting user.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+}
+/// Handles the deadlines of the rooms' state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateTick {
+    /// Handles durations up to this log time, and not beyond that of the entry.
+    #[prost(uint64, tag = "1")]
+    pub log_ms: u64,
+    /// Handles times of day up to this time, which most clocks agree on.
+    #[prost(uint64, tag = "2")]
+    pub agreed_ms: u64,
+    /// The revoked ones among the devices whose schedules are due (16 bytes each). Only their users' shards know that.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub revoked_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }

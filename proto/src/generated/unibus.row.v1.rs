@@ -56,6 +56,9 @@ pub struct GroupRow {
     /// The restores and recoveries from level 9 on, oldest first.
     #[prost(message, repeated, tag = "20")]
     pub restores: ::prost::alloc::vec::Vec<RestoreRow>,
+    /// shard: the keys, locks and schedules of all its rooms; not set before the first.
+    #[prost(message, optional, tag = "21")]
+    pub state: ::core::option::Option<ShardState>,
 }
 /// The wipes of a shard. A wipe removes the bytes of everything that was deleted before it from the nodes' files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -639,6 +642,9 @@ pub struct KeyringRow {
     /// True if nothing needed it at the last check, and nothing has used it since.
     #[prost(bool, tag = "5")]
     pub is_idle: bool,
+    /// Number of keys, locks and schedules that are sealed under it.
+    #[prost(uint64, tag = "6")]
+    pub entries: u64,
 }
 /// shard: a wrap, by room, keyring, reader and giver.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -839,4 +845,93 @@ pub struct UnackedRun {
     /// True if their latest delivery is not known to have arrived, and does not count if its time runs out.
     #[prost(bool, tag = "9")]
     pub unconfirmed: bool,
+}
+/// The size of some state.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateSize {
+    /// Number of keys.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// Number of held locks.
+    #[prost(uint64, tag = "2")]
+    pub locks: u64,
+    /// Number of schedules.
+    #[prost(uint64, tag = "3")]
+    pub schedules: u64,
+    /// Bytes of these entries, as they were put.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Bytes of the changes that are kept for watchers.
+    #[prost(uint64, tag = "5")]
+    pub history_bytes: u64,
+    /// Number of schedules that are suspended.
+    #[prost(uint64, tag = "6")]
+    pub suspended: u64,
+}
+/// The state of a shard's rooms.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardState {
+    /// The revision of the last change.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// A revision that is above all from before the last restore, and below all after it; 0 = see the restore's time.
+    #[prost(uint64, tag = "2")]
+    pub restored_revision: u64,
+    /// The sum over the rooms.
+    #[prost(message, optional, tag = "3")]
+    pub size: ::core::option::Option<StateSize>,
+    /// Number of messages that schedules have ever published.
+    #[prost(uint64, tag = "4")]
+    pub firings: u64,
+    /// The shard was restored, and has applied no entry of a running node since.
+    #[prost(bool, tag = "5")]
+    pub awaits_start: bool,
+    /// Log time of the first entry after the last restore.
+    #[prost(uint64, tag = "6")]
+    pub started_ms: u64,
+}
+/// The state of a room that has ever had some.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomStateRow {
+    /// Its size.
+    #[prost(message, optional, tag = "1")]
+    pub size: ::core::option::Option<StateSize>,
+    /// All changes above this revision are kept.
+    #[prost(uint64, tag = "2")]
+    pub floor: u64,
+    /// The revision at which a key was last removed.
+    #[prost(uint64, tag = "3")]
+    pub removed_revision: u64,
+    /// Log time at which old changes are dropped next; 0 = there are none.
+    #[prost(uint64, tag = "4")]
+    pub trim_due_ms: u64,
+    /// Number of remembered writers.
+    #[prost(uint64, tag = "5")]
+    pub writers: u64,
+}
+/// Successive changes of a room's state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangesRow {
+    /// At least one, in ascending order of revision.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<super::super::v1::StateEntry>,
+}
+/// The last write of a writer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateWriterRow {
+    /// Its number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// CRC-32C of its request.
+    #[prost(fixed32, tag = "2")]
+    pub digest: u32,
+    /// Its answer, unless it was refused.
+    #[prost(message, optional, tag = "3")]
+    pub answer: ::core::option::Option<super::super::v1::WriteStateResponse>,
+    /// Its refusal.
+    #[prost(message, optional, tag = "4")]
+    pub reject: ::core::option::Option<super::super::v1::Reject>,
+    /// True if the writer has not written since its last check.
+    #[prost(bool, tag = "5")]
+    pub is_idle: bool,
 }

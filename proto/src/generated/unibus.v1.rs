@@ -9163,6 +9163,9 @@ pub struct KeyringTerms {
     /// SHA-256 over the members' device lists and the readers' keys (32 bytes).
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
+    /// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
+    #[prost(bool, tag = "8")]
+    pub is_for_state: bool,
 }
 /// Payload of a Signed of type "keyring": signed by the writing device. The keyring's id is the payload's SHA-256.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -14855,6 +14858,1119 @@ pub mod policy_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.PolicyService";
     impl<T> tonic::server::NamedService for PolicyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// The times at which a schedule fires.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timetable {
+    /// Exactly one of these.
+    #[prost(oneof = "timetable::Times", tags = "1, 2, 3, 4")]
+    pub times: ::core::option::Option<timetable::Times>,
+}
+/// Nested message and enum types in `Timetable`.
+pub mod timetable {
+    /// Exactly one of these.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Times {
+        /// Once, this many milliseconds after the write.
+        #[prost(uint64, tag = "1")]
+        AfterMs(u64),
+        /// Once, at this time in milliseconds since the Unix epoch. A time in the past fires at once.
+        #[prost(uint64, tag = "2")]
+        AtMs(u64),
+        /// At each multiple of this many milliseconds since the Unix epoch; at least 1,000.
+        #[prost(uint64, tag = "3")]
+        EveryMs(u64),
+        /// At the local times that a calendar selects.
+        #[prost(message, tag = "4")]
+        Calendar(super::Calendar),
+    }
+}
+/// A cron expression with its time zone, compiled by the client, so that nodes need neither a parser nor zone files.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Calendar {
+    /// The expression, for people; at most 255 bytes.
+    #[prost(string, tag = "1")]
+    pub expression: ::prost::alloc::string::String,
+    /// The name of the zone, for people; at most 255 bytes.
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    /// Bit n selects minute n, from 0 to 59.
+    #[prost(uint64, tag = "3")]
+    pub minutes: u64,
+    /// Bit n selects hour n, from 0 to 23.
+    #[prost(uint32, tag = "4")]
+    pub hours: u32,
+    /// Bit n selects day n of the month, from 1 to 31.
+    #[prost(uint32, tag = "5")]
+    pub days: u32,
+    /// Bit n selects month n, from 1 to 12.
+    #[prost(uint32, tag = "6")]
+    pub months: u32,
+    /// Bit n selects weekday n, from 0 (Sunday) to 6.
+    #[prost(uint32, tag = "7")]
+    pub weekdays: u32,
+    /// A day is selected if `days` or `weekdays` has it. Otherwise both must.
+    #[prost(bool, tag = "8")]
+    pub either_day: bool,
+    /// The zone's offsets from UTC in ascending order of time; at most 64. The first one also holds before its time, and the
+    /// last one for ever. Empty = UTC.
+    #[prost(message, repeated, tag = "9")]
+    pub offsets: ::prost::alloc::vec::Vec<ZoneOffset>,
+}
+/// An offset of local time from UTC.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneOffset {
+    /// The time from which it holds, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    /// Seconds east of UTC; less than a day in either direction.
+    #[prost(sint32, tag = "2")]
+    pub seconds: i32,
+}
+/// The part of an entry that nodes can read in every room.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateTerms {
+    /// Time to live in milliseconds. For a key, 0 = no limit. For a lock, 10,000 to 300,000. For a schedule, 0.
+    #[prost(uint64, tag = "1")]
+    pub ttl_ms: u64,
+    /// For a schedule: its times.
+    #[prost(message, optional, tag = "2")]
+    pub timetable: ::core::option::Option<Timetable>,
+    /// For a schedule: the headers of its messages.
+    #[prost(message, repeated, tag = "3")]
+    pub headers: ::prost::alloc::vec::Vec<Header>,
+    /// For a signed key: a position that the writer has seen, at least the revision of the key's last change.
+    #[prost(uint64, tag = "4")]
+    pub basis: u64,
+    /// For a signed schedule: the time of signing, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub signed_ms: u64,
+    /// In an encrypted room: the writer's current keyring for state (32 bytes), or else EPOCH_STALE.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub keyring_id: ::prost::bytes::Bytes,
+    /// In a signed room: SHA-256 of the payload of the newest roster event (32 bytes), or else EPOCH_STALE.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub roster_hash: ::prost::bytes::Bytes,
+}
+/// The content of an entry. In encrypted and signed rooms it is signed, except for a lock without a body.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateContent {
+    /// The terms.
+    #[prost(message, optional, tag = "1")]
+    pub terms: ::core::option::Option<StateTerms>,
+    /// The value, or the body of a schedule's messages; at most 64 KiB. In an encrypted room it is sealed: 24 bytes of nonce,
+    /// then XChaCha20-Poly1305, which adds 40 bytes in all.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+    /// 64 bytes by the device's key over "unibus/state/v1\0" || cluster id || room id || kind (1 byte) || SHA-256(name) ||
+    /// SHA-256(encoded terms) || SHA-256(body). Terms are encoded with their fields in ascending order.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub signature: ::prost::bytes::Bytes,
+    /// In a signed room: proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "4")]
+    pub actor: ::core::option::Option<ActorProof>,
+}
+/// A key, a lock or a schedule.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateEntry {
+    /// Its kind.
+    #[prost(enumeration = "StateKind", tag = "1")]
+    pub kind: i32,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The revision of its last change.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// Handle of the user who made that change; empty for an expiry.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    /// The device from which the change was made (16 bytes).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// Log time of the change, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "6")]
+    pub time_ms: u64,
+    /// Its content. Not set in a change that removes the entry.
+    #[prost(message, optional, tag = "7")]
+    pub content: ::core::option::Option<StateContent>,
+    /// The time at which a key or lock expires, or a schedule fires next, milliseconds since the Unix epoch; 0 = never.
+    #[prost(uint64, tag = "8")]
+    pub due_ms: u64,
+    /// For a schedule: the number of messages that it has published since it was put.
+    #[prost(uint64, tag = "9")]
+    pub firings: u64,
+    /// For a schedule that has stopped firing: the reason. Putting it again resumes it.
+    #[prost(string, tag = "10")]
+    pub suspended: ::prost::alloc::string::String,
+}
+/// A lock that must still be held when a write is applied.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fence {
+    /// The name of a lock in the same room.
+    #[prost(string, tag = "1")]
+    pub lock: ::prost::alloc::string::String,
+    /// Its fencing token.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+}
+/// Puts or deletes an entry.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WriteStateRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The kind of the entry.
+    #[prost(enumeration = "StateKind", tag = "2")]
+    pub kind: i32,
+    /// Its name: 1 to 255 bytes without control characters. Nodes can read it, also in encrypted rooms.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The new content; not set = delete. A lock is put only if nobody holds it. It is deleted by its holder's user, who
+    /// gives the token as `if_revision`, or else by a user who manages the room.
+    #[prost(message, optional, tag = "4")]
+    pub content: ::core::option::Option<StateContent>,
+    /// The revision that the entry must have, or 0 if it must be absent; not set = no condition.
+    #[prost(uint64, optional, tag = "5")]
+    pub if_revision: ::core::option::Option<u64>,
+    /// A lock that must be held; not set = none.
+    #[prost(message, optional, tag = "6")]
+    pub fence: ::core::option::Option<Fence>,
+    /// A random id (8 bytes) under which the client sends one write at a time. For five minutes, a repeated request gets its
+    /// first answer. Empty = a repeated request is a new write.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub writer_id: ::prost::bytes::Bytes,
+    /// Higher than that of the writer's previous request. A lower one is refused (OUT_OF_ORDER).
+    #[prost(uint64, tag = "8")]
+    pub number: u64,
+}
+/// The answer to a write.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriteStateResponse {
+    /// The result.
+    #[prost(enumeration = "WriteOutcome", tag = "1")]
+    pub outcome: i32,
+    /// If the write is done, its revision, or 0 if there was nothing to delete. Otherwise the entry's current revision, or 0
+    /// if it is absent.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The position after the write.
+    #[prost(uint64, tag = "3")]
+    pub position: u64,
+    /// After a put: StateEntry.due_ms.
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
+    /// If locks are paused: the remaining time in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub paused_ms: u64,
+    /// Node that leads the room's shard; 0 if unknown. Calls there are fastest.
+    #[prost(uint64, tag = "6")]
+    pub leader: u64,
+}
+/// Requests an entry.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetStateRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The kind of the entry.
+    #[prost(enumeration = "StateKind", tag = "2")]
+    pub kind: i32,
+    /// Its name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+}
+/// An entry.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetStateResponse {
+    /// Not set if there is none.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<StateEntry>,
+    /// The position of the answer.
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+}
+/// Requests a page of entries.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListStateRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The kind of the entries.
+    #[prost(enumeration = "StateKind", tag = "2")]
+    pub kind: i32,
+    /// Selects the names that begin with it; empty = all.
+    #[prost(string, tag = "3")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The last name of the previous page; empty for the first page.
+    #[prost(string, tag = "4")]
+    pub after: ::prost::alloc::string::String,
+}
+/// A page of entries, of up to 2 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListStateResponse {
+    /// In ascending order of the bytes of their names.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<StateEntry>,
+    /// The position of this page.
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+    /// True if another page may follow.
+    #[prost(bool, tag = "3")]
+    pub has_more: bool,
+}
+/// Requests changes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchStateRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The kind of the entries.
+    #[prost(enumeration = "StateKind", tag = "2")]
+    pub kind: i32,
+    /// Selects the names that begin with it; empty = all.
+    #[prost(string, tag = "3")]
+    pub prefix: ::prost::alloc::string::String,
+    /// A position, or the revision of the last change that the caller has seen.
+    #[prost(uint64, tag = "4")]
+    pub after: u64,
+    /// Longest wait for a change in milliseconds; at most 4,000.
+    #[prost(uint32, tag = "5")]
+    pub wait_ms: u32,
+}
+/// Changes, of up to 2 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchStateResponse {
+    /// In ascending order of revision. An entry without content was removed: by `user`, or else because its time had come.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<StateEntry>,
+    /// The position after these changes.
+    #[prost(uint64, tag = "2")]
+    pub position: u64,
+    /// The room no longer has all changes after `after`, or was restored since. List its entries again.
+    #[prost(bool, tag = "3")]
+    pub is_reset: bool,
+}
+/// Renews a lock of the calling user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewLockRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The lock and its token.
+    #[prost(message, optional, tag = "2")]
+    pub fence: ::core::option::Option<Fence>,
+}
+/// The state of the lock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewLockResponse {
+    /// False if the lock has expired, or was released or broken.
+    #[prost(bool, tag = "1")]
+    pub is_held: bool,
+}
+/// Requests keyrings that lack wraps.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindMissingWrapsRequest {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// Returns only keyrings after this id; empty: from the first on.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub after: ::prost::bytes::Bytes,
+}
+/// A keyring that lacks wraps.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MissingWraps {
+    /// The keyring, with the caller's wraps.
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<StoredKeyring>,
+    /// The readers that lack one (16 bytes each). This is a hint: give keyrings only to the verified audience.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub device_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A page of keyrings that lack wraps.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindMissingWrapsResponse {
+    /// In ascending order of id; empty after the last one.
+    #[prost(message, repeated, tag = "1")]
+    pub keyrings: ::prost::alloc::vec::Vec<MissingWraps>,
+}
+/// The kind of an entry. Each kind has names of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StateKind {
+    /// Not set: refused.
+    Unspecified = 0,
+    /// A key with its value.
+    Key = 1,
+    /// A held lock. Its revision is the fencing token.
+    Lock = 2,
+    /// A message that is published later, once or repeatedly.
+    Schedule = 3,
+}
+impl StateKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STATE_KIND_UNSPECIFIED",
+            Self::Key => "STATE_KIND_KEY",
+            Self::Lock => "STATE_KIND_LOCK",
+            Self::Schedule => "STATE_KIND_SCHEDULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STATE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "STATE_KIND_KEY" => Some(Self::Key),
+            "STATE_KIND_LOCK" => Some(Self::Lock),
+            "STATE_KIND_SCHEDULE" => Some(Self::Schedule),
+            _ => None,
+        }
+    }
+}
+/// The result of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WriteOutcome {
+    /// Not set.
+    Unspecified = 0,
+    /// The entry was put or deleted, or was already absent. With every other outcome nothing has changed.
+    Done = 1,
+    /// The entry has another revision than `if_revision`, or the lock is held.
+    ConditionFailed = 2,
+    /// The lock of the fence is no longer held with that token.
+    LockLost = 3,
+    /// The basis is too old. Sign again with `position` as the basis, and send that under a new number.
+    BasisStale = 4,
+    /// The cluster was restored a short time ago, and grants no locks while forgotten holders may still be running.
+    LocksPaused = 5,
+}
+impl WriteOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WRITE_OUTCOME_UNSPECIFIED",
+            Self::Done => "WRITE_OUTCOME_DONE",
+            Self::ConditionFailed => "WRITE_OUTCOME_CONDITION_FAILED",
+            Self::LockLost => "WRITE_OUTCOME_LOCK_LOST",
+            Self::BasisStale => "WRITE_OUTCOME_BASIS_STALE",
+            Self::LocksPaused => "WRITE_OUTCOME_LOCKS_PAUSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WRITE_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "WRITE_OUTCOME_DONE" => Some(Self::Done),
+            "WRITE_OUTCOME_CONDITION_FAILED" => Some(Self::ConditionFailed),
+            "WRITE_OUTCOME_LOCK_LOST" => Some(Self::LockLost),
+            "WRITE_OUTCOME_BASIS_STALE" => Some(Self::BasisStale),
+            "WRITE_OUTCOME_LOCKS_PAUSED" => Some(Self::LocksPaused),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod state_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
+    /// to publish. See docs/internals/state.md. Needs feature level 12.
+    ///
+    /// Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
+    /// revision up to which an answer reflects all changes of the room.
+    #[derive(Debug, Clone)]
+    pub struct StateServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> StateServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StateServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StateServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Puts or deletes one entry. Check `outcome`: a failed condition is an answer, and not an error.
+        pub async fn write_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WriteStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WriteStateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/WriteState",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "WriteState"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns one entry. Linearizable.
+        pub async fn get_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/GetState",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "GetState"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns a page of entries. Each page is linearizable. For a snapshot of several pages, drop the entries whose revision
+        /// is above the first page's position, and apply the changes from that position to the last page's.
+        pub async fn list_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListStateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/ListState",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "ListState"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the changes after a position, and waits if there are none. Call it again with the position of each answer.
+        pub async fn watch_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WatchStateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/WatchState",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "WatchState"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes a held lock last for its time to live from now on. This is not a change. Safe to repeat.
+        pub async fn renew_lock(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewLockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewLockResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/RenewLock",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "RenewLock"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the keyrings of a room's state that some device of a member has not been given.
+        pub async fn find_missing_wraps(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindMissingWrapsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindMissingWrapsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.StateService/FindMissingWraps",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.StateService", "FindMissingWraps"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod state_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StateServiceServer.
+    #[async_trait]
+    pub trait StateService: std::marker::Send + std::marker::Sync + 'static {
+        /// Puts or deletes one entry. Check `outcome`: a failed condition is an answer, and not an error.
+        async fn write_state(
+            &self,
+            request: tonic::Request<super::WriteStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WriteStateResponse>,
+            tonic::Status,
+        >;
+        /// Returns one entry. Linearizable.
+        async fn get_state(
+            &self,
+            request: tonic::Request<super::GetStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStateResponse>,
+            tonic::Status,
+        >;
+        /// Returns a page of entries. Each page is linearizable. For a snapshot of several pages, drop the entries whose revision
+        /// is above the first page's position, and apply the changes from that position to the last page's.
+        async fn list_state(
+            &self,
+            request: tonic::Request<super::ListStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListStateResponse>,
+            tonic::Status,
+        >;
+        /// Returns the changes after a position, and waits if there are none. Call it again with the position of each answer.
+        async fn watch_state(
+            &self,
+            request: tonic::Request<super::WatchStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WatchStateResponse>,
+            tonic::Status,
+        >;
+        /// Makes a held lock last for its time to live from now on. This is not a change. Safe to repeat.
+        async fn renew_lock(
+            &self,
+            request: tonic::Request<super::RenewLockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewLockResponse>,
+            tonic::Status,
+        >;
+        /// Lists the keyrings of a room's state that some device of a member has not been given.
+        async fn find_missing_wraps(
+            &self,
+            request: tonic::Request<super::FindMissingWrapsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindMissingWrapsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
+    /// to publish. See docs/internals/state.md. Needs feature level 12.
+    ///
+    /// Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
+    /// revision up to which an answer reflects all changes of the room.
+    #[derive(Debug)]
+    pub struct StateServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StateServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StateServiceServer<T>
+    where
+        T: StateService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.StateService/WriteState" => {
+                    #[allow(non_camel_case_types)]
+                    struct WriteStateSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::WriteStateRequest>
+                    for WriteStateSvc<T> {
+                        type Response = super::WriteStateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WriteStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::write_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WriteStateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.StateService/GetState" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetStateSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::GetStateRequest>
+                    for GetStateSvc<T> {
+                        type Response = super::GetStateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::get_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetStateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.StateService/ListState" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListStateSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::ListStateRequest>
+                    for ListStateSvc<T> {
+                        type Response = super::ListStateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::list_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListStateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.StateService/WatchState" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchStateSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::WatchStateRequest>
+                    for WatchStateSvc<T> {
+                        type Response = super::WatchStateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::watch_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchStateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.StateService/RenewLock" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewLockSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::RenewLockRequest>
+                    for RenewLockSvc<T> {
+                        type Response = super::RenewLockResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewLockRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::renew_lock(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewLockSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.StateService/FindMissingWraps" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindMissingWrapsSvc<T: StateService>(pub Arc<T>);
+                    impl<
+                        T: StateService,
+                    > tonic::server::UnaryService<super::FindMissingWrapsRequest>
+                    for FindMissingWrapsSvc<T> {
+                        type Response = super::FindMissingWrapsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindMissingWrapsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StateService>::find_missing_wraps(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindMissingWrapsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StateServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.StateService";
+    impl<T> tonic::server::NamedService for StateServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

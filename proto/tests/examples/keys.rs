@@ -96,10 +96,18 @@ pub fn keyring() -> Keyring {
         roster_hash: hash(4),
         recovered_ms: AT,
         audience_hash: hash(5),
+        is_for_state: false,
     };
     Keyring { terms: Some(terms), check: hash(7) }
 }
 
 pub fn keyring_row() -> row::KeyringRow {
-    row::KeyringRow { keyring: Some(signed()), actor: Some(actor()), is_complete: true, end_sequence: 9, is_idle: true }
+    row::KeyringRow {
+        keyring: Some(signed()),
+        actor: Some(actor()),
+        is_complete: true,
+        end_sequence: 9,
+        is_idle: true,
+        entries: 0,
+    }
 }

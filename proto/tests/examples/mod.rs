@@ -2,6 +2,7 @@
 
 pub mod consumers;
 pub mod keys;
+pub mod state;
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
@@ -282,6 +283,7 @@ pub fn commands() -> Vec<Command> {
     ];
     commands.extend(keys::commands());
     commands.extend(consumers::commands());
+    commands.extend(state::commands());
     commands
 }
 
@@ -408,6 +410,7 @@ pub fn replies() -> Vec<Reply> {
     ];
     replies.extend(keys::replies());
     replies.extend(consumers::replies());
+    replies.extend(state::replies());
     replies
 }
 

@@ -32,6 +32,7 @@ use crate::room::closing;
 use crate::room::epoch;
 use crate::room::timeline;
 use crate::rows::Rows;
+use crate::state;
 use crate::step::{CommandReply, Step};
 
 /// The replicated rules of one group over its rows.
@@ -58,7 +59,12 @@ impl<R: Rows> Machine<R> {
     pub fn apply(&mut self, entry: Entry, proposal: Proposal) -> Applied {
         debug_assert_eq!(entry.group, self.group, "an entry of another group's log");
         let mut step = Step::begin(self, proposal.at_ms);
-        let answer = dispatch(&mut step, proposal.command).unwrap_or_else(CommandReply::Rejected);
+        let unstarted = step.group.state;
+        state::note_start(&mut step.group);
+        let answer = dispatch(&mut step, proposal.command).unwrap_or_else(|reject| {
+            step.group.state = unstarted;
+            CommandReply::Rejected(reject)
+        });
         step.finish(answer)
     }
 
@@ -142,6 +148,9 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::WipeBegin(_) => wipe::begin(step),
         Command::WipeDone(done) => wipe::finish(step, done),
         Command::MessageErase(command) => erase::apply(step, &command),
+        Command::StateWrite(write) => state::write(step, write),
+        Command::LockRenew(renew) => state::renew(step, renew),
+        Command::StateTick(tick) => state::tick(step, &tick),
     }
 }
 
@@ -205,6 +214,9 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::WipeBegin(_) => ("WipeBegin", GroupKind::Shard),
         Command::WipeDone(_) => ("WipeDone", GroupKind::Shard),
         Command::MessageErase(_) => ("MessageErase", GroupKind::Shard),
+        Command::StateWrite(_) => ("StateWrite", GroupKind::Shard),
+        Command::LockRenew(_) => ("LockRenew", GroupKind::Shard),
+        Command::StateTick(_) => ("StateTick", GroupKind::Shard),
     };
     match (kind, group.is_meta()) {
         (GroupKind::Any, _) | (GroupKind::Meta, true) | (GroupKind::Shard, false) => Ok(()),

@@ -82,6 +82,17 @@ pub enum Event {
         /// The removed room.
         room: RoomId,
     },
+    /// A key, a lock or a schedule was put or removed (shard).
+    StateChanged {
+        /// The room.
+        room: RoomId,
+        /// The kind of the entry.
+        kind: v1::StateKind,
+        /// Its name.
+        name: String,
+        /// The revision of the change.
+        revision: u64,
+    },
     /// A room was reserved or became active (meta).
     DirectoryChanged {
         /// The room.

@@ -50,6 +50,7 @@
 //! | `deletion/` | erasing messages, and removing deleted bytes from the segments |
 //! | `backlog/` | counting the entries that consumers deliver |
 //! | `e2e/` | the keys that nodes keep for encrypted rooms |
+//! | `state/` | keys, locks and schedules |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
 //! Admission runs the public checks ([`verify_create`], [`verify_roster`], [`verify_bundle`], [`verify_device_list`])
@@ -72,6 +73,7 @@ mod request;
 mod room;
 mod rows;
 mod signatures;
+mod state;
 mod step;
 mod views;
 
@@ -81,7 +83,7 @@ pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use meta::cluster::{FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
-pub use meta::cluster::{INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, SIGNED_ROOMS_LEVEL};
+pub use meta::cluster::{INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, SIGNED_ROOMS_LEVEL, STATE_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use meta::invitation::verify_invitation;
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
@@ -91,3 +93,4 @@ pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide};
 pub use room::is_ephemeral;
 pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 pub use rows::{MemoryRows, Rows, key};
+pub use state::{StateDeadlines, check_write};

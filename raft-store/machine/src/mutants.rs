@@ -79,6 +79,21 @@ pub const REVIVED_DROPPED: &str = "revived-dropped";
 /// Answers an erase, and leaves the message as it was.
 pub const ERASE_IGNORED: &str = "erase-ignored";
 
+/// Forgets the answers of writes of state, so that a retry is judged again.
+pub const WRITE_JUDGED_AGAIN: &str = "write-judged-again";
+
+/// Removes expired keys without telling watchers.
+pub const SILENT_EXPIRY: &str = "silent-expiry";
+
+/// Counts revisions from 1 on, so that fencing tokens repeat after a restore.
+pub const REVISIONS_COUNTED: &str = "revisions-counted";
+
+/// Accepts a write whose lock was lost.
+pub const FENCE_UNCHECKED: &str = "fence-unchecked";
+
+/// Leaves a schedule at the occurrence that has just fired, once in three firings.
+pub const SCHEDULE_NOT_ADVANCED: &str = "schedule-not-advanced";
+
 /// True if the bug of this name is on.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {

@@ -30,6 +30,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(200);
 /// Time that followers get to fetch the entries which are about to be purged. After it, they need a snapshot.
 const FOLLOW: Duration = Duration::from_secs(1);
+/// Requests after which a follower's purge counts as stuck. The second one normally succeeds, and ten take two seconds.
+const PURGE_REQUESTS_MAX: u32 = 10;
 /// Longest pause after a wipe. It is as long as the wipe was, so that wipes take at most half of the time.
 const REST_MAX: Duration = Duration::from_secs(30);
 
@@ -142,6 +144,7 @@ fn last_index<E: Env>(group: &Group<E>) -> Option<u64> {
 /// Purges a group's log up to `end`. Waits until that entry is applied, and until no older snapshot is being sent.
 async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), StoreError> {
     let stopped = |why: String| StoreError::Raft { group: group.id(), why };
+    let mut requests = 0;
     loop {
         // A new leader may have truncated the log.
         let purged = group.0.log.state().purged.map(|purged| purged.index);
@@ -149,6 +152,13 @@ async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), Sto
         if group.applied_index() >= end {
             snapshot_from(group, end).await?;
             if !group.0.replica.snapshots.needs_log(end) {
+                requests += 1;
+                if requests > PURGE_REQUESTS_MAX && !group.is_leader() {
+                    // A leader postpones a purge while it sends the entries. If it is deposed meanwhile, Raft ignores
+                    // further requests, and resumes the purge only with a newer snapshot.
+                    requests = 0;
+                    group.snapshot().await?;
+                }
                 // Raft purges only below a snapshot that it has heard of, which may take until the next attempt.
                 group.0.raft.trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
                 group.0.raft.trigger().purge_log(end).await.map_err(|error| stopped(error.to_string()))?;

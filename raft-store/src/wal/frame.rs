@@ -33,8 +33,10 @@ pub const BLOCK: u64 = 4096;
 pub const HEADER_BYTES: usize = 72;
 /// Offset of the number of rows in a header.
 const ROWS_AT: usize = 60;
-/// Largest number of rows in a damaged head that is corrected, since that tries each bit.
-const CORRECTED_ROWS_MAX: usize = 512;
+/// Offset of the checksum in a header.
+const CRC_AT: usize = HEADER_BYTES - 4;
+/// The polynomial of CRC-32C, lowest bit first.
+const CRC_POLYNOMIAL: u32 = 0x82f6_3b78;
 /// Size of a row.
 pub const ROW_BYTES: usize = 40;
 
@@ -149,12 +151,12 @@ pub fn encode_head(header: &Header, rows: &[Row]) -> (Bytes, u32) {
     out.put_u32_le(0);
     rows.iter().for_each(|row| put_row(&mut out, row));
     let crc = head_crc(&out);
-    out[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    out[CRC_AT..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     (out.freeze(), crc)
 }
 
 fn head_crc(head: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&head[..HEADER_BYTES - 4]);
+    let crc = crc32c::crc32c(&head[..CRC_AT]);
     crc32c::crc32c_append(crc, &head[HEADER_BYTES..])
 }
 
@@ -259,24 +261,38 @@ pub fn decode_head(bytes: &[u8]) -> Result<Head, NoFrame> {
     Ok(Head { header, rows, crc, payload_bytes })
 }
 
-/// Restores the head at the start of `bytes` if a single bit of it is wrong, by trying each bit against the
-/// checksum. Whether the frame was ever complete must follow from its neighbours.
+/// Restores the head at the start of `bytes` if a single bit of it is wrong. Whether the frame was ever complete must
+/// follow from its neighbours.
 pub fn correct_head(bytes: &[u8]) -> Option<Head> {
     let fixed = bytes.get(..HEADER_BYTES)?;
-    let magic = u32::from_le_bytes(fixed[..4].try_into().expect("4 bytes"));
-    if (magic ^ MAGIC).count_ones() > 1 {
+    let field = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("4 bytes"));
+    if (field(0) ^ MAGIC).count_ones() > 1 {
         return None;
     }
-    let rows = u32::from_le_bytes(fixed[ROWS_AT..ROWS_AT + 4].try_into().expect("4 bytes")) as usize;
-    // Covers the largest number of rows that a flipped bit may hide.
-    let reach = HEADER_BYTES + CORRECTED_ROWS_MAX * ROW_BYTES;
-    let mut head = bytes[..reach.min(bytes.len())].to_vec();
-    let end = (HEADER_BYTES + rows.min(CORRECTED_ROWS_MAX) * ROW_BYTES).min(head.len());
-    (0..end * 8).find_map(|bit| {
+    let with_rows = |rows: u32| bytes.get(..(rows as usize).checked_mul(ROW_BYTES)?.checked_add(HEADER_BYTES)?);
+    let flipped = |head: &[u8], bit: usize| {
+        let mut head = head.to_vec();
         head[bit / 8] ^= 1 << (bit % 8);
-        let found = decode_head(&head).ok();
-        head[bit / 8] ^= 1 << (bit % 8);
-        found
+        decode_head(&head).ok()
+    };
+
+    let rows = field(ROWS_AT);
+    let located =
+        with_rows(rows).and_then(|head| flipped(head, wrong_bit(head.len(), field(CRC_AT) ^ head_crc(head))?));
+    // A wrong number of rows changes which bytes the checksum covers, so each of its bits is tried.
+    located.or_else(|| (0..32).find_map(|bit| flipped(with_rows(rows ^ (1 << bit))?, ROWS_AT * 8 + bit)))
+}
+
+/// The one bit of a head that explains the difference between its stored and its computed checksum. A CRC is linear, so
+/// that difference depends only on the bit's distance from the end.
+fn wrong_bit(head_bytes: usize, difference: u32) -> Option<usize> {
+    if difference.is_power_of_two() {
+        return Some(CRC_AT * 8 + difference.trailing_zeros() as usize);
+    }
+    let mut effect = 1_u32;
+    (0..CRC_AT * 8).chain(HEADER_BYTES * 8..head_bytes * 8).rev().find(|_| {
+        effect = (effect >> 1) ^ ((effect & 1) * CRC_POLYNOMIAL);
+        effect == difference
     })
 }
 
@@ -376,6 +392,20 @@ mod tests {
             assert_eq!(correct_head(&flipped).map(|head| (head.rows, head.crc)), Some((rows(), crc)), "bit {bit}");
         }
         assert_eq!(correct_head(&[0; 4096]), None);
+    }
+
+    #[test]
+    fn a_head_of_any_size_is_corrected() {
+        let rows = vec![Row::bare(GroupId(1), Record::Truncate(None)); 5_000];
+        let (bytes, crc) = encode_head(&header(), &rows);
+        let of_table = (HEADER_BYTES * 8..bytes.len() * 8).step_by(100_003);
+        for bit in (ROWS_AT * 8..ROWS_AT * 8 + 32).chain([0, bytes.len() * 8 - 1]).chain(of_table) {
+            let mut flipped = bytes.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(correct_head(&flipped).map(|head| head.crc), Some(crc), "bit {bit}");
+            flipped[HEADER_BYTES + 1] ^= 1;
+            assert_eq!(correct_head(&flipped), None, "bit {bit} and another one");
+        }
     }
 
     #[test]

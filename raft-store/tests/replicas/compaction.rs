@@ -131,6 +131,29 @@ async fn an_erased_message_leaves_every_file_also_on_a_node_that_was_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_deposed_while_its_purge_is_postponed_completes_the_wipe() {
+    let lab = mixed().await;
+    let leader = lab.leader(SHARD).await;
+    let silent = leader % 3 + 1;
+    let successor = silent % 3 + 1;
+    let group = lab.nodes[&leader].group(SHARD);
+    purge_busy(&lab).await;
+    // Raft postpones the purge of entries that are on their way to a follower.
+    lab.hub.silence_log(NodeId(silent));
+    begin_wipe(&lab).await;
+    let end = group.status().last_index;
+    eventually("the snapshot of the wipe", || (group.status().snapshot_index >= end).then_some(())).await;
+    // Nothing shows that Raft has accepted the request for the purge. A wait of the wrong length only misses the case.
+    sleep::<LabEnv>(Duration::from_secs(1)).await;
+
+    // On a busy machine an election may have come first.
+    group.transfer_leader(NodeId(successor)).await.ok();
+
+    wiped(&lab, leader).await;
+    assert_eq!(files_with(&lab.dir_of(leader), "<busy>"), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_backup_keeps_its_files_and_the_wipe_waits_for_it() {
     let lab = mixed().await;
     let node = follower(&lab).await;

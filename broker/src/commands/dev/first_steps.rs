@@ -74,6 +74,8 @@ pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
         println!("  kill -9 {pid}");
     }
     print(&READ_ALL);
+    println!("\nTo see the cluster in a browser:");
+    print(&["console"]);
     println!(
         "\nCtrl-C stops the nodes; the next `unibus-node dev` resumes them. --fresh deletes all their data and starts anew."
     );

@@ -8,6 +8,7 @@
 mod entries;
 mod mailbox;
 mod registry;
+mod watchers;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use crate::shard::Shards;
 pub use entries::{Burst, CHUNK_BYTES, Entries, Joiner};
 pub use mailbox::{Item, Mailbox};
 pub use registry::{Registration, Registry};
+pub use watchers::Watchers;
 
 /// Most applied log entries that are handled together.
 const AT_ONCE: usize = 64;
@@ -55,6 +57,7 @@ fn dispatch<'a>(
         if entry.reset {
             deliver(registry, joiner.finish());
             registry.to_all(|| Item::Reset);
+            registry.watchers().wake_all();
         }
         for event in &entry.events {
             match event {
@@ -92,6 +95,7 @@ fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event
         }
         // Its last event is on its way to them already.
         Event::RoomClosed { room } => registry.to_followers(*room, || Item::Member { room: *room, is_member: false }),
+        Event::StateChanged { room, kind, name, revision } => registry.watchers().tell(*room, *kind, name, *revision),
         Event::AccessChanged { .. } if mutants::is("fence-unnoticed") => {}
         Event::AccessChanged { principal: Principal::User(user) } => registry.to_user(user, || Item::Rights),
         Event::AccessChanged { principal: Principal::Role(_) } => registry.to_all(|| Item::Rights),

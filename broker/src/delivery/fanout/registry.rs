@@ -11,8 +11,8 @@ use unibus_proto::limits::SUBSCRIPTIONS_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_raft_store::waits::{Waiter, Waits};
 
-use super::Entries;
 use super::mailbox::{Item, Mailbox};
+use super::{Entries, Watchers};
 use crate::failure::Failure;
 
 /// Retry hint when the node has too many subscriptions.
@@ -25,6 +25,7 @@ type Mailboxes = BTreeMap<u64, Arc<Mailbox>>;
 pub struct Registry {
     waits: Waits,
     state: Mutex<State>,
+    watchers: Watchers,
 }
 
 #[derive(Default)]
@@ -50,7 +51,12 @@ pub struct Registration {
 impl Registry {
     /// Creates a registry whose subscriptions are counted in `waits`.
     pub fn new(waits: Waits) -> Self {
-        Self { waits, state: Mutex::default() }
+        Self { waits, ..Self::default() }
+    }
+
+    /// The calls that wait for changes of keys, locks and schedules.
+    pub fn watchers(&self) -> &Watchers {
+        &self.watchers
     }
 
     /// Adds a subscription of `user` that follows no room yet.

@@ -17,6 +17,8 @@ use crate::service::{Failure, Outcome, Service};
 
 /// Time within which a cluster that was just formed or upgraded raises its level.
 const PATIENCE: Duration = Duration::from_secs(8);
+/// Time within which a node that was just upgraded has reported its level. Nodes exchange their status each second.
+const REPORT_PATIENCE: Duration = Duration::from_secs(2);
 /// Interval at which the level is checked.
 const LOOK: Duration = Duration::from_millis(100);
 /// Feature level from which entries state the limit of producers per user.
@@ -105,13 +107,15 @@ impl<E: Env> Service<E> {
         if self.shards().feature_level() >= KEPT_LEVEL { asked_ms } else { 0 }
     }
 
-    /// Fails unless every node knows a feature; waits up to 8 s for a cluster that is about to raise its level.
+    /// Fails unless every node knows a feature; waits up to 8 s for a cluster that is about to raise its level, but
+    /// only 2 s while an outdated node is running.
     pub(in crate::service) async fn needs_level(&self, what: &str, level: u32) -> Outcome<()> {
         let began = now::<E>();
         while self.shards().feature_level() < level {
-            if began.elapsed() > PATIENCE {
-                let old = self.status().nodes.into_iter().filter(|node| knows(node) < level);
-                let old: Vec<_> = old.map(|node| format!("{} ({})", node.name, state(&node))).collect();
+            let old: Vec<_> = self.status().nodes.into_iter().filter(|node| knows(node) < level).collect();
+            let patience = if old.iter().any(|node| node.reachable) { REPORT_PATIENCE } else { PATIENCE };
+            if began.elapsed() > patience {
+                let old: Vec<_> = old.iter().map(|node| format!("{} ({})", node.name, state(node))).collect();
                 if old.is_empty() {
                     let message =
                         format!("{what}: every node supports this feature, but it is not enabled yet; try again");

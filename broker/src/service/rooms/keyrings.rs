@@ -104,6 +104,9 @@ impl<E: Env> Service<E> {
         }
         let access = self.publishable(caller, keyring.room).await?;
         self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+        if keyring.terms.is_for_state {
+            self.enable_state(access.shard).await?;
+        }
         self.keep_deliverable(&mut request.wraps).await?;
         self.shards().propose_and_see(access.shard, Command::KeyringPut(request)).await?;
         Ok(PutKeyringResponse {})
@@ -204,12 +207,12 @@ impl<E: Env> Service<E> {
     }
 
     /// The ids under which wraps for the caller are stored: that of its device, and that of its user key.
-    fn readers_of(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
+    pub(super) fn readers_of(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
         let (user, device) = caller.user()?;
         Ok([device, stand_in_device(&self.known_user(user)?.user_key)])
     }
 }
 
-fn optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
+pub(super) fn optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
     (!bytes.is_empty()).then(|| check::key(what, bytes)).transpose()
 }

@@ -62,7 +62,7 @@ impl<E: Env> Service<E> {
         let room = RoomId::from_bytes(&request.room_id)?;
         ProducerId::from_bytes(&request.producer_id)?;
         check::publish(&request)?;
-        self.within_quota(user, &request).await?;
+        self.within_quota(user, &request.messages).await?;
         let access = self.publishable(caller, room).await?;
         self.check_signatures(caller, &access, &request)?;
         if request.ttl_ms > 0 {

@@ -14,6 +14,7 @@ pub(super) mod messages;
 pub(super) mod quota;
 mod restores;
 mod signatures;
+mod state;
 pub(super) mod subscribe;
 
 use prost::Message;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
-use unibus_proto::v1::PublishRequest;
 use unibus_raft_store::env::{Env, Instant, now, sleep};
 
 use crate::service::{Failure, Outcome, Service};
@@ -63,14 +63,14 @@ impl<E: Env> Service<E> {
         drop(self.inner.quotas.set(Quotas::new(quota)));
     }
 
-    /// Waits until a user may publish the request, or refuses it.
-    pub(in crate::service) async fn within_quota(&self, user: &Handle, request: &PublishRequest) -> Outcome<()> {
+    /// Waits until a user may publish these messages or make these writes, or refuses them.
+    pub(in crate::service) async fn within_quota(&self, user: &Handle, messages: &[impl Message]) -> Outcome<()> {
         let Some(quotas) = self.inner.quotas.get().filter(|quotas| quotas.quota != Quota::default()) else {
             return Ok(());
         };
-        let bytes = request.messages.iter().map(prost::Message::encoded_len).sum();
+        let bytes = messages.iter().map(Message::encoded_len).sum();
         let since_start = now::<E>().saturating_duration_since(self.inner.started);
-        match quotas.take(since_start, user, request.messages.len(), bytes) {
+        match quotas.take(since_start, user, messages.len(), bytes) {
             Ok(Duration::ZERO) => {}
             Ok(wait) => sleep::<E>(wait).await,
             Err(after) => {

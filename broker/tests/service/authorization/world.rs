@@ -154,6 +154,7 @@ impl World {
                 FindCutRequest { room, history: 0 }.encode_to_vec()
             }
             "RestoreService" => vec![],
+            "StateService" => state_request(method, self.room(object).room_id.clone()),
             "PolicyService" if method == "SetPolicy" => {
                 SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
             }
@@ -402,6 +403,23 @@ fn cluster_request(method: &str) -> Vec<u8> {
         }
         "RemoveNode" => RemoveNodeRequest { request_id, node }.encode_to_vec(),
         "ReplaceNode" => ReplaceNodeRequest { request_id, node, with: "n10".into() }.encode_to_vec(),
+        _ => panic!("{method}: no request is known for it"),
+    }
+}
+
+fn state_request(method: &str, room_id: Bytes) -> Vec<u8> {
+    let kind = StateKind::Key.into();
+    let name = String::from("colour");
+    match method {
+        "WriteState" => {
+            let content = Some(StateContent::default());
+            WriteStateRequest { room_id, kind, name, content, ..Default::default() }.encode_to_vec()
+        }
+        "RenewLock" => RenewLockRequest { room_id, fence: Some(Fence { lock: name, token: 1 }) }.encode_to_vec(),
+        "GetState" => GetStateRequest { room_id, kind, name }.encode_to_vec(),
+        "ListState" => ListStateRequest { room_id, kind, ..Default::default() }.encode_to_vec(),
+        "WatchState" => WatchStateRequest { room_id, kind, ..Default::default() }.encode_to_vec(),
+        "FindMissingWraps" => FindMissingWrapsRequest { room_id, ..Default::default() }.encode_to_vec(),
         _ => panic!("{method}: no request is known for it"),
     }
 }

@@ -34,6 +34,7 @@ use crate::publish::{answers, ids};
 use crate::request;
 use crate::room::closing;
 use crate::rows::{self, Rows};
+use crate::state;
 
 pub(crate) type Result = std::result::Result<(), String>;
 
@@ -64,6 +65,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     removals_have_their_room(rows)?;
     keys::check(rows)?;
     keyring::check(rows)?;
+    state::check(machine)?;
     retention::check(machine)
 }
 

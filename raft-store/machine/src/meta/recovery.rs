@@ -21,6 +21,7 @@ use crate::meta::grant;
 use crate::meta::node;
 use crate::mutants;
 use crate::rows::Rows;
+use crate::state;
 use crate::step::{CommandReply, Step, done};
 
 /// Upper bound on the lost changes of nodes or of access. Versions continue this far above the last known
@@ -43,6 +44,9 @@ pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     }
     if recovery.history > 0 {
         begin_history(step, recovery);
+    }
+    if !step.id.is_meta() {
+        state::note_restore(step, recovery);
     }
     if step.knows_keyrings() {
         // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.

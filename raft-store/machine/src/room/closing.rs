@@ -25,6 +25,7 @@ use crate::room;
 use crate::room::access;
 use crate::room::retention::{self, Work};
 use crate::rows::{self, Rows};
+use crate::state;
 use crate::step::{CommandReply, Step, done};
 
 /// Interval between checks whether the last producer of a removed room has expired.
@@ -55,9 +56,9 @@ pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut Room
     step.events.push(Event::RoomClosed { room: id });
 }
 
-/// Deletes the consumers of a removed room, and schedules the deletion of its last rows.
+/// Deletes the consumers and the state of a removed room, and schedules the deletion of its last rows.
 pub(crate) fn tidy<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
-    let is_tidy = consumer::tidy(step.rows, id, work);
+    let is_tidy = consumer::tidy(step.rows, id, work) && state::tidy(step, id, work);
     let due_ms = if is_tidy { forgotten_at(room) } else { step.aged_ms() };
     retention::remind(step, (id, room), due_ms);
 }
@@ -83,7 +84,7 @@ pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut 
         return false;
     }
     let kinds = [ordinal::MEMBER, ordinal::EPOCH_BUMP, ordinal::ROSTER];
-    if !kinds.into_iter().all(|kind| work.delete(step.rows, range_of_room(kind, id))) {
+    if !state::tidy(step, id, work) || !kinds.into_iter().all(|kind| work.delete(step.rows, range_of_room(kind, id))) {
         retention::remind(step, (id, room), now);
         return false;
     }

@@ -60,6 +60,11 @@ impl Work {
         self.left
     }
 
+    /// Counts rows that the caller has deleted.
+    pub(crate) fn spend(&mut self, rows: usize) {
+        self.left = self.left.saturating_sub(rows);
+    }
+
     /// Deletes the rows of a range as far as this entry may, and returns true if none is left.
     pub(crate) fn delete<R: Rows>(&mut self, rows: &mut R, (from, to): (Vec<u8>, Vec<u8>)) -> bool {
         let found = rows.scan(&from, &to, self.left.saturating_add(1));

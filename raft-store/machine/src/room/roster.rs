@@ -13,6 +13,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, RosterEvent, RosterOp, Signed};
 
+use crate::e2e::keyring::uses_keyrings;
 use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::cluster::SIGNED_ROOMS_LEVEL;
@@ -22,6 +23,7 @@ use crate::room::closing;
 use crate::room::invitation;
 use crate::rows::{self, Rows};
 use crate::signatures;
+use crate::state;
 
 /// A valid event of height 0.
 #[derive(Clone, Debug, PartialEq)]
@@ -256,6 +258,9 @@ fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) ->
         RosterOp::Policy => {
             require(event.subject_user.is_empty(), || invalid("policy: it is about no user"))?;
             let policy = check_policy(event.policy.as_ref(), room.policy.as_ref())?;
+            if event.keyrings == Some(false) && uses_keyrings(room) {
+                state::require_no_values(rows, id, &room.subject)?;
+            }
             Ok(RosterEffect::Policy { policy, until_acked: event.until_acked })
         }
         RosterOp::Add => add(rows, id, room, event),

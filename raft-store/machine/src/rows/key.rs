@@ -57,6 +57,11 @@
 //! | 54 | Erasing: room id, sequence | `ErasingRow`: an erased message that waits for its wipe | shard |
 //! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
 //! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
+//! | 70 | RoomState: room id | `RoomStateRow` | shard |
+//! | 71 | Entry: room id, kind, name | `StateEntry`: a key, a lock or a schedule | shard |
+//! | 72 | Change: room id, revision | `ChangesRow`: changes that are kept for watchers | shard |
+//! | 73 | StateWriter: room id, writer | `StateWriterRow` | shard |
+//! | 74 | StateDue: clock, time, room id, kind, name | empty: a deadline of an entry, a writer or the changes | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -174,6 +179,16 @@ pub enum Key<'a> {
     SkipPage(RoomId, u64),
     /// The messages of a page that have a time to live, by the time at which the first one expires.
     Expiring(u64, RoomId, u64),
+    /// The totals of a room's state.
+    RoomState(RoomId),
+    /// A key, a lock or a schedule, by its kind and name.
+    Entry(RoomId, u8, &'a str),
+    /// Changes of a room's state, from this revision on.
+    Change(RoomId, u64),
+    /// The last write of a writer.
+    StateWriter(RoomId, &'a str),
+    /// A deadline of a room's state, by its clock and time, and by the kind and name of the thing that is due.
+    StateDue(u8, u64, RoomId, u8, &'a str),
 }
 
 /// The first byte of each kind of key.
@@ -233,6 +248,11 @@ pub mod ordinal {
     pub const ERASING: u8 = 54;
     pub const SKIP_PAGE: u8 = 60;
     pub const EXPIRING: u8 = 61;
+    pub const ROOM_STATE: u8 = 70;
+    pub const ENTRY: u8 = 71;
+    pub const CHANGE: u8 = 72;
+    pub const STATE_WRITER: u8 = 73;
+    pub const STATE_DUE: u8 = 74;
 }
 
 impl<'a> Key<'a> {
@@ -293,6 +313,11 @@ impl<'a> Key<'a> {
             Self::Erasing(..) => ordinal::ERASING,
             Self::SkipPage(..) => ordinal::SKIP_PAGE,
             Self::Expiring(..) => ordinal::EXPIRING,
+            Self::RoomState(_) => ordinal::ROOM_STATE,
+            Self::Entry(..) => ordinal::ENTRY,
+            Self::Change(..) => ordinal::CHANGE,
+            Self::StateWriter(..) => ordinal::STATE_WRITER,
+            Self::StateDue(..) => ordinal::STATE_DUE,
         }
     }
 
@@ -316,14 +341,17 @@ impl<'a> Key<'a> {
             | Self::PendingRoom(room)
             | Self::Room(room)
             | Self::PendingRemoval(room)
+            | Self::RoomState(room)
             | Self::RoomIds(room) => [head, &room.0].concat(),
             Self::Request(request) => [head, &request.0].concat(),
             Self::RequestExpiry(at, request) => [head, &number(at), &request.0].concat(),
-            Self::Member(room, name) | Self::ProducerCount(room, name) | Self::Writer(room, name) => {
-                [head, &room.0, name.as_bytes()].concat()
-            }
+            Self::Member(room, name)
+            | Self::ProducerCount(room, name)
+            | Self::Writer(room, name)
+            | Self::StateWriter(room, name) => [head, &room.0, name.as_bytes()].concat(),
             Self::Roster(room, at)
             | Self::Erasing(room, at)
+            | Self::Change(room, at)
             | Self::Span(room, at)
             | Self::EpochBump(room, at)
             | Self::IdPage(room, at) => [head, &room.0, &number(at)].concat(),
@@ -353,6 +381,10 @@ impl<'a> Key<'a> {
             }
             Self::WorkDue(user, name, at, room) => {
                 [head, user.as_bytes(), &[0], name.as_bytes(), &[0], &number(at), &room.0].concat()
+            }
+            Self::Entry(room, kind, name) => [head, &room.0, &[kind], name.as_bytes()].concat(),
+            Self::StateDue(clock, at, room, kind, name) => {
+                [head, &[clock], &number(at), &room.0, &[kind], name.as_bytes()].concat()
             }
             Self::SkipPage(room, page) => [head, &room.0, &number(page)].concat(),
             Self::Expiring(at, room, page) => [head, &number(at), &room.0, &number(page)].concat(),
@@ -420,7 +452,7 @@ impl<'a> Key<'a> {
             ordinal::ROOM_IDS => Self::RoomIds(RoomId(rest.array()?)),
             ordinal::IDS_DUE => Self::IdsDue(rest.number()?, RoomId(rest.array()?)),
             ordinal::SET_ASIDE => {
-                Self::SetAside(RoomId(rest.array()?), rest.name()?, rest.name()?, rest.array::<1>()?[0], rest.number()?)
+                Self::SetAside(RoomId(rest.array()?), rest.name()?, rest.name()?, rest.byte()?, rest.number()?)
             }
             ordinal::FILTER => Self::Filter(rest.name()?, rest.name()?, rest.name()?),
             ordinal::SWEEP => Self::Sweep(rest.name()?, rest.name()?, rest.name()?),
@@ -429,6 +461,13 @@ impl<'a> Key<'a> {
             ordinal::ERASING => Self::Erasing(RoomId(rest.array()?), rest.number()?),
             ordinal::SKIP_PAGE => Self::SkipPage(RoomId(rest.array()?), rest.number()?),
             ordinal::EXPIRING => Self::Expiring(rest.number()?, RoomId(rest.array()?), rest.number()?),
+            ordinal::ROOM_STATE => Self::RoomState(RoomId(rest.array()?)),
+            ordinal::ENTRY => Self::Entry(RoomId(rest.array()?), rest.byte()?, rest.name()?),
+            ordinal::CHANGE => Self::Change(RoomId(rest.array()?), rest.number()?),
+            ordinal::STATE_WRITER => Self::StateWriter(RoomId(rest.array()?), rest.name()?),
+            ordinal::STATE_DUE => {
+                Self::StateDue(rest.byte()?, rest.number()?, RoomId(rest.array()?), rest.byte()?, rest.name()?)
+            }
             _ => return None,
         };
         rest.0.is_empty().then_some(key)
@@ -442,6 +481,10 @@ impl<'a> Parser<'a> {
         let (head, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(*head)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.array().map(u8::from_be_bytes)
     }
 
     fn number(&mut self) -> Option<u64> {

@@ -77,6 +77,7 @@ impl Scene {
             roster_hash: room.roster_hash,
             recovered_ms: self.log.machine.group_row().recovered_ms,
             audience_hash: derive::<32>(audience).to_vec().into(),
+            is_for_state: false,
         };
         let signed =
             Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&writer.device_key]);

@@ -24,5 +24,6 @@ mod random_retention;
 mod restores;
 mod rules;
 mod script;
+mod state;
 mod stories;
 mod work_queues;

@@ -1,4 +1,4 @@
-//! In-memory streams. Those on the bulk lane can be cut after a number of bytes.
+//! In-memory streams. Those on the bulk lane can be cut after a number of bytes, and those on the log lane can fall silent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,13 @@ use unibus_raft_store::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError};
 
 type Opened = (NodeId, Duplex<MemNet>);
 
-/// Connects the nodes.
+/// Connects the nodes. The last field is the node whose log lane is silent.
 #[derive(Clone, Default)]
-pub struct Hub(Arc<Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Opened>>>>, Arc<Mutex<Bulk>>);
+pub struct Hub(
+    Arc<Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Opened>>>>,
+    Arc<Mutex<Bulk>>,
+    Arc<Mutex<Option<NodeId>>>,
+);
 
 /// Traffic on the bulk lane.
 #[derive(Default)]
@@ -62,6 +66,11 @@ impl Hub {
         bulk.limit.is_some_and(|limit| bulk.sent >= limit)
     }
 
+    /// Drops the frames of the log lane between `node` and the others, without breaking the streams.
+    pub fn silence_log(&self, node: NodeId) {
+        *self.2.lock() = Some(node);
+    }
+
     fn pass(&self, bytes: usize) -> bool {
         if self.bulk_is_cut() {
             return false;
@@ -87,7 +96,8 @@ impl Net for MemNet {
         if let Some(hub) = &bulk {
             hub.1.lock().opened += 1;
         }
-        let tx = |sender| MemTx { sender: Some(sender), bulk: bulk.clone() };
+        let log = (lane == Lane::Log).then(|| (self.hub.clone(), peer));
+        let tx = |sender| MemTx { sender: Some(sender), bulk: bulk.clone(), log: log.clone() };
         inbox.send((self.node, (tx(there_tx), MemRx(there_rx)))).map_err(|_| unreachable())?;
         Ok((tx(here_tx), MemRx(here_rx)))
     }
@@ -102,12 +112,17 @@ pub struct MemTx {
     /// `None` once finished.
     sender: Option<mpsc::Sender<Option<Bytes>>>,
     bulk: Option<Hub>,
+    /// On the log lane: the hub, and the follower.
+    log: Option<(Hub, NodeId)>,
 }
 
 pub struct MemRx(mpsc::Receiver<Option<Bytes>>);
 
 impl FrameTx for MemTx {
     async fn send(&mut self, parts: Vec<Bytes>) -> Result<(), NetError> {
+        if self.log.as_ref().is_some_and(|(hub, follower)| *hub.2.lock() == Some(*follower)) {
+            return Ok(());
+        }
         let frame: Bytes = parts.concat().into();
         let closed = || NetError::Closed("reset".into());
         if self.bulk.as_ref().is_some_and(|hub| !hub.pass(frame.len())) {

@@ -61,8 +61,9 @@ pub(crate) fn review<R: Rows>(step: &mut Step<'_, R>, room: RoomId, id: [u8; 32]
     let writer_place = Key::Writer(room, &terms.user);
     let mut writer: WriterRow = rows::get(step.rows, &writer_place).unwrap_or_default();
     let is_newest = writer.newest.iter().any(|newest| newest.keyring_id == id[..]);
-    let is_needed = live_room(step.rows, room)
-        .is_some_and(|room| row.end_sequence > room.floor || (is_newest && is_current(&terms, &step.group, &room)));
+    let is_needed = live_room(step.rows, room).is_some_and(|room| {
+        row.entries > 0 || row.end_sequence > room.floor || (is_newest && is_current(&terms, &step.group, &room))
+    });
     if is_needed || !row.is_idle {
         rows::put(step.rows, &place, &KeyringRow { is_idle: !is_needed, ..row });
         let due_ms = due_after(step, if is_needed { DAY_MS } else { HOUR_MS });

@@ -1,11 +1,12 @@
 //! Keyrings: the secrets under which devices seal their session keys. A shard keeps each keyring of a room, wrapped for
 //! every reader, for as long as a retained message needs it. The protocol is in `docs/internals/keyrings.md`.
 //!
-//! This file stores keyrings and wraps. `uses.rs` makes sure that a stored message has its keys, `collect.rs` deletes
-//! keys that nothing needs, `views.rs` reads them, and `check.rs` has the invariants.
+//! This file stores keyrings and wraps. `uses.rs` makes sure that a stored message has its keys, and `entries.rs`
+//! does the same for state. `collect.rs` deletes keys that nothing needs, `views.rs` reads them, and `check.rs` has the invariants.
 
 mod check;
 mod collect;
+pub(crate) mod entries;
 mod uses;
 mod views;
 
@@ -26,6 +27,7 @@ pub(crate) use uses::KeyUses;
 use crate::e2e::keys;
 use crate::fields::{at_most, hash, invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
+use crate::meta::cluster::STATE_LEVEL;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::mutants;
 use crate::room::access::{self, RoomAccess};
@@ -99,6 +101,11 @@ fn is_current(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
     uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
 }
 
+/// True if a keyring seals state. Replicas below the level of state ignore that term.
+fn is_for_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
+    terms.is_for_state && group.feature_level >= STATE_LEVEL
+}
+
 pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
     let signed = put.keyring.unwrap_or_default();
     let actor = put.actor.unwrap_or_default();
@@ -120,8 +127,9 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
     };
 
     row.is_idle = false;
-    if !put.has_more {
-        row.is_complete = true;
+    row.is_complete |= !put.has_more;
+    // Writers of state learn that their keyring is missing when a write is refused.
+    if !put.has_more && !is_for_state(&step.group, &keyring.terms) {
         let device_id = keyring.device.id.to_bytes();
         writer.newest.retain(|newest| newest.device_id != device_id);
         writer.newest.push(NewestKeyring { device_id, keyring_id: Bytes::copy_from_slice(&keyring.id) });

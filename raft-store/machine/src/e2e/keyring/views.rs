@@ -1,10 +1,13 @@
 //! Queries about keyrings.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::row::{KeyPoolRow, KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::StoredKeyring;
 
+use super::terms_of;
 use crate::apply::Machine;
 use crate::e2e::keys;
 use crate::key::{self, Key, ordinal};
@@ -37,6 +40,30 @@ impl<R: Rows> Machine<R> {
             _ => None,
         };
         self.rows.scan(&from, &to, limit).iter().filter_map(id_of).collect()
+    }
+
+    /// The readers that have been given a keyring, its writer included; `None` unless it seals some state or a retained
+    /// message of a schedule (shard).
+    pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
+        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        let terms = terms_of(&row);
+        if !terms.is_for_state || (row.entries == 0 && row.end_sequence <= self.room(room)?.floor) {
+            return None;
+        }
+        let reader = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
+            Key::Wrap(_, _, reader, _) => Some(reader),
+            _ => None,
+        };
+        let (from, to) = key::range_of_keyring(ordinal::WRAP, room, id);
+        let wraps = self.rows.scan(&from, &to, usize::MAX);
+        Some(wraps.iter().filter_map(reader).chain(DeviceId::from_bytes(&terms.device_id).ok()).collect())
+    }
+
+    /// The sequence after the last message of a schedule under a keyring; `None` while some state is sealed under it
+    /// (shard).
+    pub fn state_keyring_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
+        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        (row.entries == 0).then_some(row.end_sequence)
     }
 
     /// The ticket of a session (shard).

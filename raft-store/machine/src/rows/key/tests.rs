@@ -60,6 +60,11 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Erasing(ROOM, 9), 54),
         (Key::SkipPage(ROOM, 2), 60),
         (Key::Expiring(5, ROOM, 2), 61),
+        (Key::RoomState(ROOM), 70),
+        (Key::Entry(ROOM, 1, "db/host"), 71),
+        (Key::Change(ROOM, 7), 72),
+        (Key::StateWriter(ROOM, "alice 0102"), 73),
+        (Key::StateDue(0, 5, ROOM, 1, "db/host"), 74),
     ]
 }
 

@@ -39,6 +39,8 @@ impl Say {
         let line = match reply.reply.as_ref().unwrap() {
             CommandReply::Rejected(reject) => self.reject(reject),
             CommandReply::Done(_) => "done".into(),
+            CommandReply::State(answer) => format!("{:?}", answer.outcome()),
+            CommandReply::Lock(answer) => format!("held: {}", answer.is_held),
             CommandReply::User(reply) => {
                 let user = reply.user.as_ref().unwrap();
                 let created = if reply.created { "new" } else { "as it stands" };
@@ -101,6 +103,7 @@ impl Say {
     /// Formats an event as one line.
     pub fn event(&self, event: &Event) -> String {
         self.name(match event {
+            Event::StateChanged { room, kind, name, .. } => format!("-> {room}: {} {name} changed", kind.noun()),
             Event::Appended { segment, room, deliveries } => {
                 let entries: Vec<_> = deliveries
                     .iter()

@@ -1,0 +1,253 @@
+//! Writes and reads the keys, locks and schedules of rooms.
+
+use std::time::Duration;
+
+use unibus_machine::{STATE_LEVEL, check_write};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
+use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
+use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
+use unibus_proto::row::ShardState;
+use unibus_proto::signed::stand_in_device;
+use unibus_proto::v1::{
+    DeviceBundle, FindMissingWrapsRequest, FindMissingWrapsResponse, GetStateRequest, GetStateResponse,
+    ListStateRequest, ListStateResponse, MissingWraps, RenewLockRequest, RenewLockResponse, StateKind, UserStatus,
+    WatchStateRequest, WatchStateResponse, WriteStateRequest, WriteStateResponse,
+};
+use unibus_raft_store::env::{Env, timeout};
+use unibus_raft_store::{GroupMachine, mutants};
+
+use super::access::{Access, Wanted};
+use super::keyrings::optional_id;
+use crate::service::{Caller, Failure, Outcome, Service, check};
+
+/// Longest wait of a watch. A node that is cut off meanwhile hides a change for no longer than this.
+const WAIT_MAX: Duration = Duration::from_secs(4);
+
+impl<E: Env> Service<E> {
+    /// Fails unless every node knows state, and enables it in a shard.
+    pub(super) async fn enable_state(&self, shard: GroupId) -> Outcome<()> {
+        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= STATE_LEVEL {
+            return Ok(());
+        }
+        self.enable_level("keys, locks and schedules", STATE_LEVEL).await
+    }
+
+    /// The size of each shard's state on this node.
+    pub fn state_sizes(&self) -> Vec<(GroupId, ShardState)> {
+        let of_shard = |shard| {
+            let state = self.shards().group(shard).ok()?.view(|machine| machine.group_row().state);
+            Some((shard, state.unwrap_or_default()))
+        };
+        self.shards().ids().filter(|group| !group.is_meta()).filter_map(of_shard).collect()
+    }
+
+    /// Puts or deletes an entry; returns when that is fsynced on a majority.
+    pub async fn write_state(&self, caller: &Caller, request: WriteStateRequest) -> Outcome<WriteStateResponse> {
+        let (user, device) = caller.user()?;
+        check_write(&request)?;
+        self.within_quota(user, std::slice::from_ref(&request)).await?;
+        let shard = self.writable_shard(caller, &request.room_id).await?;
+
+        let agreed_ms = if request.kind() == StateKind::Schedule { self.now_ms() } else { 0 };
+        let write =
+            StateWrite { request: Some(request), user: user.to_string(), device_id: device.to_bytes(), agreed_ms };
+        let (_, Reply::State(answer)) = self.shards().propose(shard, Command::StateWrite(write)).await? else {
+            return Err(unexpected("a write"));
+        };
+        if answer.due_ms > 0 {
+            self.shards().follow_state_deadlines(shard).ok();
+        }
+        let leader = self.shards().group(shard)?.leader().map_or(0, |leader| leader.0);
+        Ok(WriteStateResponse { leader, ..answer })
+    }
+
+    /// Makes a held lock last longer.
+    pub async fn renew_lock(&self, caller: &Caller, request: RenewLockRequest) -> Outcome<RenewLockResponse> {
+        let (user, _) = caller.user()?;
+        let lock = request.fence.as_ref().map_or("", |fence| &fence.lock);
+        StateKind::Lock.check_name(lock).map_err(Failure::invalid)?;
+        let shard = self.writable_shard(caller, &request.room_id).await?;
+        let renew = LockRenew { request: Some(request), user: user.to_string() };
+        match self.shards().propose(shard, Command::LockRenew(renew)).await? {
+            (_, Reply::Lock(answer)) => Ok(answer),
+            _ => Err(unexpected("a renewal")),
+        }
+    }
+
+    /// The shard of a room that the caller may publish to, once it takes writes of state.
+    async fn writable_shard(&self, caller: &Caller, room: &[u8]) -> Outcome<GroupId> {
+        let shard = self.publishable(caller, RoomId::from_bytes(room)?).await?.shard;
+        self.enable_state(shard).await?;
+        Ok(shard)
+    }
+
+    /// Returns an entry, linearizable.
+    pub async fn get_state(&self, caller: &Caller, request: GetStateRequest) -> Outcome<GetStateResponse> {
+        let kind = check_kind(request.kind())?;
+        kind.check_name(&request.name).map_err(Failure::invalid)?;
+        let access = self.current_room(caller, &request.room_id).await?;
+        self.enable_state(access.shard).await?;
+        let read = || self.read_state(caller, &access, |machine| machine.state_entry(access.room, kind, &request.name));
+
+        // Only the log decides that an entry has expired, so that all nodes agree on it.
+        let answer = read()?;
+        let due_ms = answer.entry.as_ref().map_or(0, |entry| entry.due_ms);
+        if kind == StateKind::Schedule || due_ms == 0 || due_ms > self.shards().log_time_now(access.shard) {
+            return Ok(answer);
+        }
+        self.shards().tick_state(access.shard).await?;
+        read()
+    }
+
+    /// Returns a page of entries, linearizable.
+    pub async fn list_state(&self, caller: &Caller, request: ListStateRequest) -> Outcome<ListStateResponse> {
+        let kind = check_kind(request.kind())?;
+        check_prefix(&request.prefix)?;
+        let access = self.current_room(caller, &request.room_id).await?;
+        let deadlines = self.shards().group(access.shard)?.view(|machine| machine.state_deadlines());
+        if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(access.shard)) {
+            self.shards().tick_state(access.shard).await?;
+        }
+        self.read_state(caller, &access, |machine| {
+            machine.state_page(access.room, kind, &request.prefix, &request.after)
+        })
+    }
+
+    /// Returns the changes after a position, and waits for the first one if there is none.
+    pub async fn watch_state(&self, caller: &Caller, request: WatchStateRequest) -> Outcome<WatchStateResponse> {
+        let kind = check_kind(request.kind())?;
+        check_prefix(&request.prefix)?;
+        let room = RoomId::from_bytes(&request.room_id)?;
+        // These bytes keep the call's receive buffer of 8 KiB alive.
+        drop(request.room_id);
+        let access = self.readable(caller, &Wanted::Id(room)).await?;
+        let read = |after| {
+            self.read_state(caller, &access, |machine| machine.state_changes(access.room, kind, &request.prefix, after))
+        };
+
+        // Applied changes need no barrier. Their absence does, and so does a position that this replica has not reached.
+        let found = read(request.after)?;
+        if !found.changes.is_empty() {
+            return Ok(found);
+        }
+        self.shards().barrier(access.shard).await?;
+        let after = if found.is_reset { request.after } else { found.position };
+        let mut watcher = self.inner.registry.watchers().add(access.room, kind, &request.prefix, after);
+        let added_at = self.shards().group(access.shard)?.view(|machine| machine.state_position());
+        let found = read(after)?;
+        // A full page of other changes ends before the position at which the watcher was added.
+        if found.is_reset || !found.changes.is_empty() || found.position < added_at || request.wait_ms == 0 {
+            return Ok(found);
+        }
+
+        let _waiter = self.shards().group(access.shard)?.await_commits();
+        let woken = async {
+            tokio::select! {
+                biased;
+                () = self.stopped() => {}
+                () = watcher.woken() => {}
+            }
+        };
+        timeout::<E, _>(Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX), woken).await;
+        self.reauthenticate_stream(caller).await?;
+        read(found.position.max(watcher.skipped()))
+    }
+
+    /// A room that the caller may read, once this node has applied everything that its shard has committed.
+    async fn current_room(&self, caller: &Caller, room: &[u8]) -> Outcome<Access> {
+        let access = self.readable(caller, &Wanted::Id(RoomId::from_bytes(room)?)).await?;
+        if !mutants::is("state-barrier-skipped") {
+            self.shards().barrier(access.shard).await?;
+        }
+        Ok(access)
+    }
+
+    /// Reads the state of a room, if the caller may read it at the same place in the log.
+    fn read_state<T>(&self, caller: &Caller, access: &Access, read: impl FnOnce(&GroupMachine) -> T) -> Outcome<T> {
+        let (user, _) = caller.user()?;
+        let found = self.shards().group(access.shard)?.view(|machine| {
+            machine.room_access(access.room, user).filter(|(_, may)| may.subscribe).map(|_| read(machine))
+        });
+        found.ok_or_else(|| self.lost(user, access.shard, access.room, &Wanted::Id(access.room)))
+    }
+
+    /// Lists the keyrings of a room's state that some reader lacks, as far as this node knows the members' devices.
+    pub async fn find_missing_wraps(
+        &self,
+        caller: &Caller,
+        request: FindMissingWrapsRequest,
+    ) -> Outcome<FindMissingWrapsResponse> {
+        let own = self.readers_of(caller)?;
+        let mut after = optional_id("after", &request.after)?;
+        let Access { room, shard, row, .. } = self.current_room(caller, &request.room_id).await?;
+        let replica = self.shards().group(shard)?;
+        let mut keyrings = Vec::new();
+        let mut audience = None;
+        let shares_history = row.policy.is_some_and(|policy| policy.share_history);
+
+        while keyrings.is_empty() && replica.view(|machine| machine.has_state(room)) {
+            let ids = replica.view(|machine| machine.keyring_ids(room, after, PAGE_DEFAULT as usize));
+            let Some(last) = ids.last() else { break };
+            after = Some(*last);
+            for id in &ids {
+                let Some(given) = replica.view(|machine| machine.state_keyring_readers(room, id)) else { continue };
+                let audience = audience.get_or_insert_with(|| {
+                    let members = replica.view(|machine| machine.members(room, None, ROOM_MEMBERS_MAX as usize));
+                    members
+                        .iter()
+                        .filter_map(|(user, member)| Some((member.since_sequence, self.readers_here(user)?)))
+                        .collect::<Vec<_>>()
+                });
+                // A keyring that only opens earlier messages is history, which the room may not share.
+                let end = replica.view(|machine| machine.state_keyring_end(room, id)).filter(|_| !shares_history);
+                let entitled = audience.iter().filter(|(since, _)| end.is_none_or(|end| *since < end));
+                let lacking = entitled.flat_map(|(_, devices)| devices).filter(|device| !given.contains(device));
+                let device_ids: Vec<_> = lacking.map(|device| device.to_bytes()).collect();
+                if !device_ids.is_empty() {
+                    keyrings.push(MissingWraps {
+                        keyring: replica.view(|machine| machine.keyring(room, id, &own)),
+                        device_ids,
+                    });
+                }
+            }
+        }
+        check::cut(&mut keyrings, PAGE_MAX as usize, prost::Message::encoded_len);
+        Ok(FindMissingWrapsResponse { keyrings })
+    }
+
+    /// The ids for which an active user's keyrings are wrapped: those of the devices, or else that of the user key.
+    fn readers_here(&self, user: &Handle) -> Option<Vec<DeviceId>> {
+        self.known_user(user).ok().filter(|about| about.status() != UserStatus::Revoked)?;
+        let devices = self.known_devices(user).ok()?;
+        if devices.device_list.is_none() {
+            return Some(vec![stand_in_device(&devices.user_key)]);
+        }
+        let bundles = devices.bundles.iter().filter_map(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
+        let live = bundles.filter(|bundle| bundle.expires_ms == 0 || bundle.expires_ms > self.now_ms());
+        Some(live.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok()).collect())
+    }
+}
+
+fn check_kind(kind: StateKind) -> Outcome<StateKind> {
+    match kind {
+        StateKind::Unspecified => Err(Failure::invalid("kind: not set, expected a key, a lock or a schedule")),
+        kind => Ok(kind),
+    }
+}
+
+fn check_prefix(prefix: &str) -> Outcome<()> {
+    match prefix.len() {
+        ..=STATE_NAME_BYTES_MAX => Ok(()),
+        found => {
+            Err(Failure::invalid(format!("prefix: found {found} bytes, but a name has at most {STATE_NAME_BYTES_MAX}")))
+        }
+    }
+}
+
+fn unexpected(command: &str) -> Failure {
+    Failure::new(
+        ErrorCode::Internal,
+        format!("internal error: {command} got the reply of another command; please report this bug"),
+    )
+}

@@ -1,0 +1,92 @@
+//! Proposes the ticks that expire keys and locks and fire schedules. A schedule may fire each second, so these ticks
+//! follow the deadlines more closely than the others.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use unibus_machine::StateDeadlines;
+use unibus_proto::id::{DeviceId, GroupId, Handle};
+use unibus_proto::log::{StateTick, proposal::Command};
+use unibus_proto::v1::{DeviceEnd, DeviceList, EndedDevice};
+use unibus_raft_store::env::{Env, sleep, spawn};
+
+use super::Shards;
+use crate::failure::Failure;
+
+/// A leader waits for deadlines that are at most this far away. It looks for further ones once a second.
+const HORIZON: Duration = Duration::from_secs(2);
+/// Longest sleep, after which an earlier deadline that has been added meanwhile is noticed.
+const NAP_MAX: Duration = Duration::from_millis(100);
+
+impl<E: Env> Shards<E> {
+    /// Starts a task that ticks at the next deadlines of a group that this node leads, unless one is running.
+    pub(crate) fn follow_state_deadlines(&self, group: GroupId) -> Result<(), Failure> {
+        if self.until_state_is_due(group)?.is_none() || self.slot(group)?.awaits_state.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let shards = self.clone();
+        spawn::<E>(async move {
+            if let Err(failure) = shards.tick_at_deadlines(group).await {
+                tracing::debug!(%group, %failure, "tick of the rooms' state not proposed");
+            }
+            if let Ok(slot) = shards.slot(group) {
+                slot.awaits_state.store(false, Ordering::Relaxed);
+            }
+        });
+        Ok(())
+    }
+
+    async fn tick_at_deadlines(&self, group: GroupId) -> Result<(), Failure> {
+        while let Some(wait) = self.until_state_is_due(group)? {
+            if wait.is_zero() {
+                self.tick_state(group).await?;
+            } else {
+                sleep::<E>(wait.min(NAP_MAX)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The time until the next deadline; `None` if that is beyond the horizon, or if this node does not lead.
+    fn until_state_is_due(&self, group: GroupId) -> Result<Option<Duration>, Failure> {
+        let replica = self.group(group)?;
+        let deadlines = replica.view(|machine| machine.state_deadlines());
+        if deadlines == StateDeadlines::default() || replica.leader() != Some(self.node()) {
+            return Ok(None);
+        }
+        let Some(agreed_ms) = self.agreed_ms(group)? else { return Ok(None) };
+        let log_ms = self.stamp(group)?;
+        let waits = [(deadlines.log_ms, log_ms), (deadlines.agreed_ms, agreed_ms)];
+        let wait_ms = waits.into_iter().filter_map(|(due_ms, now_ms)| Some(due_ms?.saturating_sub(now_ms))).min();
+        Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= HORIZON))
+    }
+
+    /// Handles the deadlines that have come, and waits until this node has applied that. Any node may call it.
+    pub async fn tick_state(&self, group: GroupId) -> Result<(), Failure> {
+        let log_ms = self.log_time_now(group);
+        let agreed_ms = self.agreed_ms(group)?.unwrap_or(0);
+        let authors = self.group(group)?.view(|machine| machine.due_authors(log_ms, agreed_ms));
+        let mut revoked_devices = Vec::new();
+        for (user, device) in authors {
+            let (Ok(user), Ok(id)) = (user.parse(), DeviceId::from_bytes(&device)) else { continue };
+            // The local replica may not have a new device yet.
+            if !self.may_fire(&user, id)? {
+                self.barrier(self.of_user(&user)).await?;
+                revoked_devices.extend((!self.may_fire(&user, id)?).then_some(device));
+            }
+        }
+        self.propose_and_see(group, Command::StateTick(StateTick { log_ms, agreed_ms, revoked_devices }))
+            .await
+            .map(drop)
+    }
+
+    /// True if a device is active or retired, according to the local replica. It is neither once it was revoked, or once
+    /// its user's key was replaced.
+    fn may_fire(&self, user: &Handle, device: DeviceId) -> Result<bool, Failure> {
+        let is_retired = |ended: &EndedDevice| ended.device_id == device.0[..] && ended.reason() == DeviceEnd::Retired;
+        Ok(self.group(self.of_user(user))?.view(|machine| {
+            let list = || machine.devices(user)?.device_list?.decode_unverified::<DeviceList>().ok();
+            machine.device(user, device).is_some() || list().is_some_and(|list| list.ended.iter().any(is_retired))
+        }))
+    }
+}

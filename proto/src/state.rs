@@ -1,0 +1,110 @@
+//! The entries of a room's state: their names, their signatures, and the headers of the messages that schedules publish.
+//! `state.proto` specifies the bytes.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ed25519_dalek::{Signer, SigningKey};
+use prost::Message as _;
+
+use crate::id::{ClusterId, RoomId};
+use crate::limits::STATE_NAME_BYTES_MAX;
+use crate::signed::{check, sha256};
+use crate::v1::{Header, StateContent, StateEntry, StateKind, StateTerms, Timetable};
+
+/// Bytes that encryption adds to a body: the nonce and the tag.
+pub const SEAL_BYTES: usize = 40;
+
+/// The header with the name of the schedule that has published a message.
+pub const SCHEDULE_HEADER: &str = "unibus-schedule";
+/// The header with the time at which a scheduled message was due, in milliseconds since the Unix epoch.
+pub const DUE_HEADER: &str = "unibus-due";
+/// The header with the number of earlier occurrences that a scheduled message stands for. It is absent if there are none.
+pub const MISSED_HEADER: &str = "unibus-missed";
+/// The last header of a scheduled message in an encrypted or signed room: its `StateContent` without the body, in base64.
+pub const PROOF_HEADER: &str = "unibus-schedule-proof";
+
+impl StateKind {
+    /// The word for the kind in messages.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Key => "key",
+            Self::Lock => "lock",
+            Self::Schedule => "schedule",
+            Self::Unspecified => "entry",
+        }
+    }
+
+    /// Checks the name of an entry of this kind. The error is a whole message.
+    pub fn check_name(self, name: &str) -> Result<(), String> {
+        let noun = self.noun();
+        if name.is_empty() || name.len() > STATE_NAME_BYTES_MAX {
+            return Err(format!("{noun} name: found {} bytes, expected 1 to {STATE_NAME_BYTES_MAX}", name.len()));
+        }
+        if name.chars().any(char::is_control) {
+            return Err(format!("{noun} name {name:?}: it has control characters, expected none"));
+        }
+        Ok(())
+    }
+}
+
+/// The place for which an entry is signed.
+#[derive(Clone, Copy, Debug)]
+pub struct Place<'a> {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The room.
+    pub room: RoomId,
+    /// The kind of the entry.
+    pub kind: StateKind,
+    /// Its name.
+    pub name: &'a str,
+}
+
+impl StateContent {
+    /// Signs the terms and the body for a place.
+    pub fn sign(&mut self, place: Place<'_>, device_key: &SigningKey) {
+        self.signature = device_key.sign(&self.covered(place)).to_bytes().to_vec().into();
+    }
+
+    /// Returns whether a device's public key has signed the content for a place. It does not check whose key that is.
+    pub fn is_by(&self, place: Place<'_>, device_key: &[u8]) -> bool {
+        check(device_key, &self.covered(place), &self.signature).is_some()
+    }
+
+    fn covered(&self, place: Place<'_>) -> Vec<u8> {
+        let terms = self.terms.as_ref().map(StateTerms::encode_to_vec).unwrap_or_default();
+        let hashes = [place.name.as_bytes(), &terms, &self.body].map(sha256).concat();
+        [&b"unibus/state/v1\0"[..], &place.cluster.0, &place.room.0, &[place.kind as u8], &hashes].concat()
+    }
+
+    /// The header that carries everything but the body.
+    pub fn to_proof(&self) -> Header {
+        let proof = Self { body: Default::default(), ..self.clone() };
+        Header { name: PROOF_HEADER.into(), value: STANDARD.encode(proof.encode_to_vec()) }
+    }
+
+    /// Parses the value of [`PROOF_HEADER`].
+    pub fn from_proof(value: &str) -> Option<Self> {
+        Self::decode(&*STANDARD.decode(value).ok()?).ok()
+    }
+}
+
+impl StateEntry {
+    /// The terms of the entry; `None` if it has none, or was removed.
+    pub fn terms(&self) -> Option<&StateTerms> {
+        self.content.as_ref()?.terms.as_ref()
+    }
+
+    /// The times of a schedule.
+    pub fn timetable(&self) -> Option<&Timetable> {
+        self.terms()?.timetable.as_ref()
+    }
+}
+
+/// The headers that a schedule adds to those of its author.
+pub fn firing_headers(name: &str, due_ms: u64, missed: u64) -> Vec<Header> {
+    let header = |name: &str, value: String| Header { name: name.into(), value };
+    let mut headers = vec![header(SCHEDULE_HEADER, name.into()), header(DUE_HEADER, due_ms.to_string())];
+    headers.extend((missed > 0).then(|| header(MISSED_HEADER, missed.to_string())));
+    headers
+}

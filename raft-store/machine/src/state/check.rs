@@ -1,0 +1,86 @@
+//! The invariants of state.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use unibus_proto::id::RoomId;
+use unibus_proto::row::{ChangesRow, KeyringRow, RoomRow, RoomStateRow, StateSize};
+use unibus_proto::v1::StateEntry;
+
+use super::{RoomState, due, history, keyring_of, place, position, tally};
+use crate::apply::Machine;
+use crate::invariants::{Result, count, each_row, ensure};
+use crate::key::{Key, ordinal};
+use crate::room::closing;
+use crate::rows::{self, Rows};
+
+/// The rows of a shard, counted.
+#[derive(Default)]
+struct Found {
+    shard: StateSize,
+    rooms: BTreeMap<RoomId, StateSize>,
+    keyrings: BTreeMap<(RoomId, Vec<u8>), u64>,
+    deadlines: u64,
+}
+
+impl Found {
+    fn add(&mut self, room: RoomId, change: impl Fn(&mut StateSize)) {
+        change(&mut self.shard);
+        change(self.rooms.entry(room).or_default());
+    }
+}
+
+pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
+    let rows = &machine.rows;
+    let group = machine.group_row();
+    let mut found = Found { deadlines: count(rows, &[ordinal::STATE_WRITER]), ..Found::default() };
+    each_row::<_, StateEntry>(rows, &[ordinal::ENTRY], |key, entry| {
+        let Key::Entry(room, ..) = key else { return Ok(()) };
+        ensure(key == place(room, entry.kind(), &entry.name), || "it stands under another name".into())?;
+        ensure(entry.revision <= position(&group), || "its revision is in the future".into())?;
+        found.add(room, |size| tally(size, &entry, 1));
+        *found.keyrings.entry((room, keyring_of(Some(&entry)).to_vec())).or_default() += 1;
+        let Some(due) = due::of_entry(room, &entry) else { return Ok(()) };
+        found.deadlines += 1;
+        ensure(rows::exists(rows, &due), || "its deadline is missing".into())
+    })?;
+    let mut newest = BTreeMap::new();
+    each_row::<_, ChangesRow>(rows, &[ordinal::CHANGE], |key, row| {
+        let Key::Change(room, from) = key else { return Ok(()) };
+        let state = RoomState::load(rows, room).row;
+        let previous = newest.entry(room).or_insert(state.floor);
+        for change in &row.changes {
+            found.add(room, |size| size.history_bytes += change.encoded_len() as u64);
+            let revision = change.revision;
+            ensure(from <= revision && history::run_of(revision) <= from, || format!("{revision} is misplaced"))?;
+            ensure(*previous < revision, || format!("{revision} is out of order, or below the floor"))?;
+            *previous = revision;
+        }
+        ensure(!row.changes.is_empty(), || "it has no changes".into())?;
+        ensure(state.trim_due_ms > 0, || "it would stay for ever".into())
+    })?;
+
+    each_row::<_, RoomStateRow>(rows, &[ordinal::ROOM_STATE], |key, state| {
+        let Key::RoomState(room) = key else { return Ok(()) };
+        found.deadlines += u64::from(state.trim_due_ms > 0);
+        let size = found.rooms.remove(&room).unwrap_or_default();
+        ensure(size == state.size.unwrap_or_default(), || format!("its rows add up to {size:?}"))?;
+        ensure(rows::exists(rows, &Key::Room(room)), || "its room is gone".into())
+    })?;
+    ensure(found.rooms.is_empty(), || "state of a room without totals".into())?;
+    let counted = group.state.and_then(|state| state.size).unwrap_or_default();
+    ensure(counted == found.shard, || format!("state of {:?}, but the group counts {counted:?}", found.shard))?;
+    ensure(found.deadlines == count(rows, &[ordinal::STATE_DUE]), || "deadlines of state that is gone".into())?;
+    keyrings_count_their_entries(rows, found.keyrings)
+}
+
+fn keyrings_count_their_entries<R: Rows>(rows: &R, mut used: BTreeMap<(RoomId, Vec<u8>), u64>) -> Result {
+    each_row::<_, KeyringRow>(rows, &[ordinal::KEYRING], |key, keyring| {
+        let Key::Keyring(room, id) = key else { return Ok(()) };
+        let entries = used.remove(&(room, id.to_vec())).unwrap_or_default();
+        ensure(entries == keyring.entries, || format!("{entries} entries, but it counts {}", keyring.entries))
+    })?;
+    let is_removed = |room| rows::get::<RoomRow>(rows, &Key::Room(room)).is_none_or(|room| closing::is_closed(&room));
+    let is_kept = used.keys().all(|(room, keyring)| keyring.is_empty() || is_removed(*room));
+    ensure(is_kept, || "the keyring of an entry is gone".into())
+}

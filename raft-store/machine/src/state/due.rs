@@ -1,0 +1,121 @@
+//! The deadlines of state, which the leader's `StateTick` handles.
+//!
+//! There are two clocks. Durations run on log time, which goes on while it is in doubt. Times of day run on the time that
+//! most clocks agree on, which each tick states.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::ENTRY_BYTES_TARGET;
+use unibus_proto::log::StateTick;
+use unibus_proto::v1::timetable::Times;
+use unibus_proto::v1::{Reject, StateEntry, StateKind};
+
+use super::{RoomState, bytes_of, history, schedule, writers};
+use crate::apply::Machine;
+use crate::key::{Key, ordinal, range_of};
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+const LOG_CLOCK: u8 = 0;
+const AGREED_CLOCK: u8 = 1;
+/// Kinds of deadlines beside the kinds of entries.
+const HISTORY: u8 = 128;
+const WRITER: u8 = 129;
+const SCHEDULE: u8 = StateKind::Schedule as u8;
+/// Rows that a tick handles on each clock, so that it cannot hold up the group.
+const TICK_ROWS_MAX: usize = 1_000;
+
+/// The deadline of an entry.
+pub(super) fn of_entry(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
+    let is_duration = entry.timetable().is_none_or(|timetable| matches!(timetable.times, Some(Times::AfterMs(_))));
+    let clock = if is_duration { LOG_CLOCK } else { AGREED_CLOCK };
+    (entry.due_ms > 0).then_some(Key::StateDue(clock, entry.due_ms, room, entry.kind as u8, &entry.name))
+}
+
+/// The deadline of a room's oldest changes.
+pub(super) fn of_history(room: RoomId, due_ms: u64) -> Key<'static> {
+    Key::StateDue(LOG_CLOCK, due_ms, room, HISTORY, "")
+}
+
+/// The deadline of a writer.
+pub(super) fn of_writer(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
+    Key::StateDue(LOG_CLOCK, due_ms, room, WRITER, writer)
+}
+
+/// The keys of the deadlines that have come on a clock, as many as one tick handles.
+fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64) -> Vec<Bytes> {
+    let from = [ordinal::STATE_DUE, clock];
+    let to = [&from[..], &now_ms.saturating_add(1).to_be_bytes()].concat();
+    rows.scan(&from, &to, TICK_ROWS_MAX).into_iter().map(|(key, _)| key).collect()
+}
+
+pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
+    for (clock, now_ms) in [(LOG_CLOCK, tick.log_ms.min(step.now())), (AGREED_CLOCK, tick.agreed_ms)] {
+        let mut handled = 0;
+        let mut bytes = 0;
+        for key in due(step.rows, clock, now_ms) {
+            if handled >= TICK_ROWS_MAX || bytes >= ENTRY_BYTES_TARGET as u64 {
+                break;
+            }
+            let Some(Key::StateDue(_, _, room, kind, name)) = Key::parse(&key) else { continue };
+            step.rows.delete(&key);
+
+            let mut state = RoomState::load(step.rows, room);
+            match kind {
+                HISTORY => handled += history::trim(step, &mut state, TICK_ROWS_MAX - handled),
+                WRITER => writers::review(step, &mut state, name),
+                _ => {
+                    let entry: StateEntry =
+                        rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a deadline has its entry");
+                    bytes += bytes_of(&entry);
+                    match kind {
+                        SCHEDULE => schedule::fire(step, &mut state, &entry, now_ms, &tick.revoked_devices),
+                        _ => state.expire(step, &entry),
+                    }
+                }
+            }
+            state.save(step);
+            handled += 1;
+        }
+    }
+    Ok(done())
+}
+
+/// The earliest deadlines of a shard's state, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StateDeadlines {
+    /// In log time.
+    pub log_ms: Option<u64>,
+    /// In the time that most clocks agree on.
+    pub agreed_ms: Option<u64>,
+}
+
+impl<R: Rows> Machine<R> {
+    /// The times from which on a `StateTick` has something to do (shard).
+    pub fn state_deadlines(&self) -> StateDeadlines {
+        let first = |clock| {
+            let (from, to) = range_of(&[ordinal::STATE_DUE, clock]);
+            let (key, _) = self.rows.scan(&from, &to, 1).pop()?;
+            match Key::parse(&key)? {
+                Key::StateDue(_, due_ms, ..) => Some(due_ms),
+                _ => None,
+            }
+        };
+        StateDeadlines { log_ms: first(LOG_CLOCK), agreed_ms: first(AGREED_CLOCK) }
+    }
+
+    /// The users and devices whose schedules a tick with these times would fire (shard).
+    pub fn due_authors(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(String, Bytes)> {
+        let author = |key: Bytes| match Key::parse(&key)? {
+            Key::StateDue(_, _, room, SCHEDULE, name) => {
+                let entry: StateEntry = rows::get(&self.rows, &Key::Entry(room, SCHEDULE, name))?;
+                Some((entry.user, entry.device_id))
+            }
+            _ => None,
+        };
+        let keys = due(&self.rows, LOG_CLOCK, log_ms).into_iter().chain(due(&self.rows, AGREED_CLOCK, agreed_ms));
+        keys.filter_map(author).collect()
+    }
+}

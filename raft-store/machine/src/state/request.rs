@@ -1,0 +1,76 @@
+//! The checks of a write that depend on the request alone.
+
+use std::time::Duration;
+
+use prost::Message;
+use unibus_proto::limits::{DEVICE_BUNDLE_BYTES_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, STATE_VALUE_BYTES_MAX};
+use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, SEAL_BYTES};
+use unibus_proto::timetable::TIME_MS_MAX;
+use unibus_proto::v1::{OutgoingMessage, Reject, StateContent, StateKind, StateTerms, WriteStateRequest};
+
+use crate::fields::{at_most, invalid, require};
+use crate::publish::bad_size;
+
+/// Checks the fields of a write. Clients and admission call it too, so that a bad one costs no log entry.
+pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
+    let kind = request.kind();
+    require(kind != StateKind::Unspecified, || invalid("kind: not set, expected a key, a lock or a schedule"))?;
+    kind.check_name(&request.name).map_err(invalid)?;
+    if let Some(fence) = &request.fence {
+        StateKind::Lock.check_name(&fence.lock).map_err(invalid)?;
+    }
+    let found = request.writer_id.len();
+    require(found == 0 || found == 8, || invalid(format!("writer id: found {found} bytes, expected 8 or none")))?;
+
+    let Some(content) = &request.content else { return Ok(()) };
+    let no_terms = StateTerms::default();
+    let terms = content.terms.as_ref().unwrap_or(&no_terms);
+    let what = format!("{} {:?}", kind.noun(), request.name);
+    check_sizes(&what, content, terms)?;
+    match kind {
+        StateKind::Schedule => check_schedule(&what, terms),
+        _ => check_ttl(&what, kind, terms),
+    }
+}
+
+fn check_sizes(what: &str, content: &StateContent, terms: &StateTerms) -> Result<(), Reject> {
+    let seal = if terms.keyring_id.is_empty() { 0 } else { SEAL_BYTES };
+    let found = content.body.len().saturating_sub(seal);
+    require(found <= STATE_VALUE_BYTES_MAX, || {
+        invalid(format!(
+            "{what}: its {found} bytes exceed the limit of {} KiB; store large data as a file, and its id here",
+            STATE_VALUE_BYTES_MAX >> 10
+        ))
+    })?;
+    at_most(content.signature.len(), 64, "bytes of a signature")?;
+    at_most(terms.keyring_id.len().max(terms.roster_hash.len()), 32, "bytes of a hash")?;
+    // The user key and the framing come on top of the bundle.
+    at_most(
+        content.actor.as_ref().map_or(0, Message::encoded_len),
+        DEVICE_BUNDLE_BYTES_MAX + 64,
+        "bytes of an actor proof",
+    )
+}
+
+fn check_ttl(what: &str, kind: StateKind, terms: &StateTerms) -> Result<(), Reject> {
+    require(terms.timetable.is_none() && terms.headers.is_empty(), || {
+        invalid(format!("{what}: only a schedule has times and headers"))
+    })?;
+    let ttl = Duration::from_millis(terms.ttl_ms);
+    require(kind != StateKind::Lock || (LOCK_TTL_MIN..=LOCK_TTL_MAX).contains(&ttl), || {
+        invalid(format!("{what}: found a time to live of {ttl:?}, expected {LOCK_TTL_MIN:?} to {LOCK_TTL_MAX:?}"))
+    })?;
+    require(terms.ttl_ms <= TIME_MS_MAX, || {
+        invalid(format!("{what}: its time to live reaches beyond the year 9999; leave it out to keep the key"))
+    })
+}
+
+fn check_schedule(what: &str, terms: &StateTerms) -> Result<(), Reject> {
+    require(terms.ttl_ms == 0, || invalid(format!("{what}: a schedule has no time to live; leave it out")))?;
+    terms.timetable.clone().unwrap_or_default().check().map_err(invalid)?;
+    let reserved = [SCHEDULE_HEADER, DUE_HEADER, MISSED_HEADER, PROOF_HEADER];
+    if let Some(header) = terms.headers.iter().find(|header| reserved.contains(&&*header.name)) {
+        return Err(invalid(format!("{what}: the nodes set the header {}; leave it out", header.name)));
+    }
+    bad_size(&OutgoingMessage { headers: terms.headers.clone(), ..OutgoingMessage::default() }).map_or(Ok(()), Err)
+}

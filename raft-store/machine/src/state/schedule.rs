@@ -1,0 +1,151 @@
+//! Firing schedules. One log entry publishes the message and advances the schedule, so each occurrence is stored once,
+//! whichever node leads.
+
+use bytes::Bytes;
+use prost::Message;
+use unibus_proto::id::RoomId;
+use unibus_proto::row::RoomRow;
+use unibus_proto::signed::sha256;
+use unibus_proto::state::firing_headers;
+use unibus_proto::v1::timetable::Times;
+use unibus_proto::v1::{OutgoingMessage, Reject, SealedBody, StateEntry};
+
+use super::{RoomState, keyring_of};
+use crate::backlog::Arrivals;
+use crate::consumer;
+use crate::e2e::keyring;
+use crate::fields::invalid;
+use crate::key::Key;
+use crate::mutants;
+use crate::room::timeline::{Appender, Sender};
+use crate::room::{access, closing, retention};
+use crate::rows::{self, Rows};
+use crate::step::Step;
+
+/// The first time at which a new schedule fires. It continues an old one with the same repeating times, so that putting
+/// it again neither repeats nor skips an occurrence.
+pub(super) fn first_due(
+    old: Option<&StateEntry>,
+    new: &StateEntry,
+    log_ms: u64,
+    agreed_ms: u64,
+) -> Result<u64, Reject> {
+    let timetable = new.timetable().cloned().unwrap_or_default();
+    let is_occurrence = |due_ms: &u64| timetable.next_after(due_ms.saturating_sub(1)) == Some(*due_ms);
+    let is_continued =
+        |old: &&StateEntry| old.due_ms > 0 && old.timetable().is_some_and(|it| it.has_rule_of(&timetable));
+    let due_ms = match timetable.times {
+        Some(Times::AfterMs(delay_ms)) => Some(log_ms.saturating_add(delay_ms)),
+        Some(Times::AtMs(time_ms)) => Some(time_ms),
+        _ => old
+            .filter(is_continued)
+            .map(|old| old.due_ms)
+            .filter(is_occurrence)
+            .or_else(|| timetable.next_after(not_before_signing(new, agreed_ms))),
+    };
+    let never = || invalid(format!("schedule {:?} would never fire; choose days that exist in its months", new.name));
+    due_ms.map(|due_ms| due_ms.max(1)).ok_or_else(never)
+}
+
+/// The later of a time and the signing of a schedule. The agreed time follows one clock that is behind while another
+/// node is down, and readers refuse occurrences from before the signing.
+fn not_before_signing(entry: &StateEntry, time_ms: u64) -> u64 {
+    time_ms.max(entry.terms().map_or(0, |terms| terms.signed_ms))
+}
+
+/// Publishes the message of a schedule that is due at `now_ms` on its clock, or suspends the schedule.
+pub(super) fn fire<R: Rows>(
+    step: &mut Step<'_, R>,
+    state: &mut RoomState,
+    entry: &StateEntry,
+    now_ms: u64,
+    revoked: &[Bytes],
+) {
+    let mut room: RoomRow = rows::get(step.rows, &Key::Room(state.id)).expect("a schedule has its room");
+    if let Some(suspended) = obstacle(step.rows, (state.id, &room), entry, revoked) {
+        return state.replace(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
+    }
+    let timetable = entry.timetable().cloned().unwrap_or_default();
+    let now_ms = not_before_signing(entry, now_ms);
+    let (due_ms, missed) = timetable.catch_up(entry.due_ms, now_ms);
+    let message = message_of(room.epoch, entry, due_ms, missed);
+    publish(step, (state.id, &mut room), entry, message);
+    step.group.state.get_or_insert_default().firings += 1;
+
+    let is_stuck = mutants::is(mutants::SCHEDULE_NOT_ADVANCED) && entry.firings.is_multiple_of(3);
+    match if is_stuck { Some(due_ms) } else { timetable.next_after(now_ms) } {
+        Some(due_ms) => {
+            state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings: entry.firings + 1, ..entry.clone() }));
+        }
+        None => state.expire(step, entry),
+    }
+}
+
+/// The reason why a schedule may no longer fire.
+fn obstacle<R: Rows>(
+    rows: &R,
+    (id, room): (RoomId, &RoomRow),
+    entry: &StateEntry,
+    revoked: &[Bytes],
+) -> Option<String> {
+    let user = &entry.user;
+    let access = access::in_room(rows, id, room, user);
+    let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
+    if closing::is_closed(room) {
+        Some("the room was removed".into())
+    } else if !access.publish || (is_encrypted && access.member.is_none()) {
+        Some(format!("{user} may no longer publish in the room"))
+    } else if revoked.contains(&entry.device_id) {
+        Some(format!("the device of {user} that put it was revoked"))
+    } else if is_encrypted && keyring_of(Some(entry)).is_empty() {
+        Some("it was put before the room was encrypted".into())
+    } else {
+        None
+    }
+}
+
+/// The message of an occurrence. The nodes cannot encrypt or sign, so it carries the content as its author signed it.
+fn message_of(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> OutgoingMessage {
+    let content = entry.content.clone().unwrap_or_default();
+    let mut headers = entry.terms().map(|terms| terms.headers.clone()).unwrap_or_default();
+    headers.extend(firing_headers(&entry.name, due_ms, missed));
+    headers.extend((!content.signature.is_empty()).then(|| content.to_proof()));
+
+    let keyring_id = Bytes::copy_from_slice(keyring_of(Some(entry)));
+    if keyring_id.is_empty() {
+        return OutgoingMessage { headers, body: content.body, ..OutgoingMessage::default() };
+    }
+    // Older clients take this for a message whose key they lack, and leave it to a newer one.
+    let sealed = SealedBody {
+        session_id: Bytes::copy_from_slice(&sha256(&content.signature)),
+        epoch,
+        ciphertext: content.body,
+        keyring_id,
+        in_memory: true,
+        ..SealedBody::default()
+    };
+    OutgoingMessage { headers, body: sealed.encode_to_vec().into(), ..OutgoingMessage::default() }
+}
+
+/// Appends a message to the timeline. Its producer is the schedule's revision, and its number counts the firings.
+fn publish<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    entry: &StateEntry,
+    message: OutgoingMessage,
+) {
+    let sender = Sender::new(&entry.user, &entry.device_id, &Bytes::copy_from_slice(&entry.revision.to_be_bytes()));
+    let mut appender = Appender::for_messages(&sender, std::slice::from_ref(&message), 0);
+    let mut arrivals = Arrivals::default();
+    arrivals.note(room.next_sequence, &message, step.now(), 0);
+    let sequence = appender.push_message(room, step.now(), &sender, entry.firings + 1, message);
+    appender.finish(step, id, room);
+    keyring::entries::note_firing(step.rows, id, keyring_of(Some(entry)), sequence);
+
+    let mut work = retention::Work::default();
+    arrivals.flush(step, (id, room));
+    retention::enforce(step, (id, room), &mut work);
+    consumer::wake(step, id, room);
+    rows::put(step.rows, &Key::Room(id), room);
+    work.finish(step);
+}

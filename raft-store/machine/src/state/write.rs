@@ -1,0 +1,261 @@
+//! Deciding a write. The checks come in this order: a repeated request gets its first answer; the user must have access;
+//! the fence and the condition must hold; the content must suit the room; the room must have space.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::limits::{
+    LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
+};
+use unibus_proto::log::{LockRenew, StateWrite};
+use unibus_proto::row::{RoomRow, StateSize};
+use unibus_proto::v1::{
+    Fence, Reject, RenewLockResponse, StateEntry, StateKind, WriteOutcome, WriteStateRequest, WriteStateResponse,
+};
+
+use super::writers::{Answer, Writer};
+use super::{RoomState, bytes_of, check_write, keyring_of, position, restored_revision, schedule};
+use crate::e2e::keyring;
+use crate::fields::{invalid, parse, reject, require, room_not_found};
+use crate::key::Key;
+use crate::meta::cluster::STATE_LEVEL;
+use crate::mutants;
+use crate::room::access::{self, RoomAccess};
+use crate::room::{closing, is_ephemeral};
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step};
+
+/// A write whose user may change the room's state.
+struct Write {
+    request: WriteStateRequest,
+    room: RoomRow,
+    access: RoomAccess,
+    user: Handle,
+    device: DeviceId,
+    agreed_ms: u64,
+}
+
+pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Result<CommandReply, Reject> {
+    let request = command.request.unwrap_or_default();
+    let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
+    let user: Handle = parse(&command.user)?;
+    let device = DeviceId::from_bytes(&command.device_id).map_err(invalid)?;
+    check_write(&request)?;
+
+    let mut state = RoomState::load(step.rows, id);
+    let writer = Writer::of(step.rows, &state, user.as_str(), &request);
+    if let Some(answer) = writer.as_ref().and_then(Writer::known) {
+        return answer.map(CommandReply::State);
+    }
+    let (room, access) = open_room(step, id, &user)?;
+    writer.as_ref().map_or(Ok(()), |writer| writer.admit(&state))?;
+
+    let answer = Write { request, room, access, user, device, agreed_ms: command.agreed_ms }.decide(step, &mut state);
+    if let Some(writer) = writer {
+        writer.remember(step, &mut state, answer.clone());
+    }
+    state.save(step);
+    answer.map(CommandReply::State)
+}
+
+/// A room whose state the user may change.
+fn open_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
+    require(step.group.feature_level >= STATE_LEVEL, || {
+        reject(ErrorCode::VersionSkew, "keys, locks and schedules are not enabled yet; upgrade all nodes")
+    })?;
+    let room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    let access = access::in_room(step.rows, id, &room, user.as_str());
+    require(access.any(), || room_not_found(id))?;
+    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+
+    let subject = &room.subject;
+    let is_guest = access.member.is_none() && room.policy.is_some_and(|policy| policy.encrypt);
+    require(access.publish && !is_guest, || {
+        let message = format!(
+            "{user} may not change the keys, locks and schedules of room {subject}; ask an admin of the room for the role \
+             `member`"
+        );
+        reject(ErrorCode::Forbidden, message)
+    })?;
+    require(!is_ephemeral(&room), || {
+        invalid(format!("room {subject} is ephemeral, and stores no keys, locks or schedules; use a stored room"))
+    })?;
+    Ok((room, access))
+}
+
+/// The lock of a fence, if it is still held with that token.
+fn held<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
+    state.current(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
+}
+
+impl Write {
+    fn decide<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
+        let kind = self.request.kind();
+        let old = state.current(step, kind, &self.request.name);
+        let revision = old.as_ref().map_or(0, |old| old.revision);
+        let answer = |step: &Step<'_, R>, outcome: WriteOutcome| WriteStateResponse {
+            outcome: outcome.into(),
+            revision,
+            position: position(&step.group),
+            ..WriteStateResponse::default()
+        };
+
+        let is_lost = self.request.fence.as_ref().is_some_and(|fence| held(step, state, fence).is_none());
+        if is_lost && !mutants::is(mutants::FENCE_UNCHECKED) {
+            return Ok(answer(step, WriteOutcome::LockLost));
+        }
+        let acquires = kind == StateKind::Lock && self.request.content.is_some();
+        if self.request.if_revision.is_some_and(|wanted| wanted != revision) || (acquires && old.is_some()) {
+            return Ok(answer(step, WriteOutcome::ConditionFailed));
+        }
+        let paused_ms = locks_paused_ms(step);
+        if acquires && paused_ms > 0 {
+            return Ok(WriteStateResponse { paused_ms, ..answer(step, WriteOutcome::LocksPaused) });
+        }
+
+        let mut new = StateEntry {
+            kind: kind.into(),
+            name: std::mem::take(&mut self.request.name),
+            user: self.user.to_string(),
+            device_id: self.device.to_bytes(),
+            content: self.request.content.take(),
+            ..StateEntry::default()
+        };
+        if new.content.is_none() {
+            let Some(old) = &old else { return Ok(answer(step, WriteOutcome::Done)) };
+            self.check_removal(old)?;
+        } else {
+            self.check_seal(step, state, &new)?;
+            if is_basis_stale(step, state, old.as_ref(), &new) {
+                return Ok(answer(step, WriteOutcome::BasisStale));
+            }
+            self.check_space(step, state, old.as_ref(), &new)?;
+            new.due_ms = match new.terms().map_or(0, |terms| terms.ttl_ms) {
+                _ if kind == StateKind::Schedule => {
+                    schedule::first_due(old.as_ref(), &new, step.now(), self.agreed_ms)?
+                }
+                0 => 0,
+                ttl_ms => step.now().saturating_add(ttl_ms),
+            };
+        }
+        let due_ms = new.due_ms;
+        let revision = state.change(step, old.as_ref(), new);
+        Ok(WriteStateResponse { revision, due_ms, ..answer(step, WriteOutcome::Done) })
+    }
+
+    /// Checks that a lock is released by its holder, or broken by an admin.
+    fn check_removal(&self, old: &StateEntry) -> Result<(), Reject> {
+        let is_release = old.user == self.user.as_str() && self.request.if_revision.is_some();
+        require(old.kind() != StateKind::Lock || is_release || self.access.manage, || {
+            let message = format!(
+                "lock {:?} is held by {}, and only an admin of room {} can break it; ask one, or wait until it is released",
+                old.name, old.user, self.room.subject
+            );
+            reject(ErrorCode::Forbidden, message)
+        })
+    }
+
+    /// Checks that the content is sealed and signed as the room requires. Only readers verify the signature.
+    fn check_seal<R: Rows>(&self, step: &Step<'_, R>, state: &RoomState, new: &StateEntry) -> Result<(), Reject> {
+        let subject = &self.room.subject;
+        let policy = self.room.policy.unwrap_or_default();
+        let keyring_id = keyring_of(Some(new));
+        let Some(content) = &new.content else { return Ok(()) };
+        let is_bare_lock = new.kind() == StateKind::Lock && content.body.is_empty();
+        if is_bare_lock || !(policy.encrypt || policy.sign) {
+            return require(content.signature.is_empty() && keyring_id.is_empty(), || {
+                invalid(format!(
+                    "{} {:?} in room {subject} takes no signature; send it as it is",
+                    new.kind().noun(),
+                    new.name
+                ))
+            });
+        }
+
+        let is_signed = content.signature.len() == 64;
+        let is_current = if policy.encrypt {
+            require(is_signed && !keyring_id.is_empty(), || {
+                let message =
+                    format!("room {subject} is encrypted, and the content is not sealed; use a client that seals");
+                reject(ErrorCode::NotEncrypted, message)
+            })?;
+            keyring::entries::is_usable(step, (state.id, &self.room), self.device, keyring_id)
+        } else {
+            require(is_signed && content.actor.is_some() && keyring_id.is_empty(), || {
+                invalid(format!("room {subject} is signed, and the content has no signature; use a client that signs"))
+            })?;
+            new.terms().is_some_and(|terms| terms.roster_hash == self.room.roster_hash)
+        };
+        require(is_current, || {
+            let message = format!(
+                "the content was not made for the current members of room {subject}; read the roster, store a keyring if \
+                 the room is encrypted, and write again"
+            );
+            reject(ErrorCode::EpochStale, message)
+        })
+    }
+
+    /// Refuses a write that makes the state of the room or the shard grow beyond its limits.
+    fn check_space<R: Rows>(
+        &self,
+        step: &Step<'_, R>,
+        state: &RoomState,
+        old: Option<&StateEntry>,
+        new: &StateEntry,
+    ) -> Result<(), Reject> {
+        let growth = bytes_of(new).saturating_sub(old.map_or(0, bytes_of));
+        let check = |size: Option<StateSize>, entries_max: u64, bytes_max: u64, whose: &str| {
+            let size = size.unwrap_or_default();
+            let limit = if old.is_none() && size.keys + size.locks + size.schedules >= entries_max {
+                format!("{entries_max} keys, locks and schedules")
+            } else if growth > 0 && size.bytes + growth > bytes_max {
+                format!("{} MiB of keys, locks and schedules", bytes_max >> 20)
+            } else {
+                return Ok(());
+            };
+            let message = format!(
+                "{} {:?} was not stored: {whose} {} has reached its limit of {limit}; delete some, or use another room",
+                new.kind().noun(),
+                new.name,
+                self.room.subject
+            );
+            Err(reject(ErrorCode::QuotaExceeded, message))
+        };
+        check(state.row.size, ROOM_STATE_ENTRIES_MAX, ROOM_STATE_BYTES_MAX, "room")?;
+        let in_shard = step.group.state.and_then(|shard| shard.size);
+        check(in_shard, SHARD_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, "the shard of room")
+    }
+}
+
+/// True if the basis of a signed key is not between the key's last change and this one. The bases of a key therefore
+/// rise, and a reader recognises an old value.
+fn is_basis_stale<R: Rows>(step: &Step<'_, R>, state: &RoomState, old: Option<&StateEntry>, new: &StateEntry) -> bool {
+    let is_signed = new.content.as_ref().is_some_and(|content| !content.signature.is_empty());
+    let least = old.map_or(state.row.removed_revision, |old| old.revision).max(restored_revision(&step.group));
+    let basis = new.terms().map_or(0, |terms| terms.basis);
+    is_signed && new.kind() == StateKind::Key && !(least..=position(&step.group)).contains(&basis)
+}
+
+/// Milliseconds for which the holder of a lock that the last restore has lost may still be running.
+fn locks_paused_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
+    let Some(restore) = step.group.restores.last() else { return 0 };
+    let started_ms = step.group.state.map_or(0, |state| state.started_ms).max(restore.at_ms);
+    started_ms.saturating_add(LOCK_TTL_MAX.as_millis() as u64).saturating_sub(step.now())
+}
+
+pub(crate) fn renew<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Result<CommandReply, Reject> {
+    let request = command.request.unwrap_or_default();
+    let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
+    let user: Handle = parse(&command.user)?;
+    let fence = request.fence.unwrap_or_default();
+    StateKind::Lock.check_name(&fence.lock).map_err(invalid)?;
+    open_room(step, id, &user)?;
+
+    let mut state = RoomState::load(step.rows, id);
+    let lock = held(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
+    if let Some(lock) = &lock {
+        let due_ms = step.now().saturating_add(lock.terms().map_or(0, |terms| terms.ttl_ms));
+        state.replace(step, Some(lock), Some(&StateEntry { due_ms, ..lock.clone() }));
+    }
+    state.save(step);
+    Ok(CommandReply::Lock(RenewLockResponse { is_held: lock.is_some() }))
+}

@@ -1,0 +1,103 @@
+//! Remembered answers. A writer sends one write at a time, so one row for each writer gives every retry its first answer,
+//! and keeps a delayed copy of an earlier write from being applied.
+
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::ProducerId;
+use unibus_proto::limits::{ROOM_STATE_WRITERS_MAX, STATE_WRITER_LIFETIME};
+use unibus_proto::row::StateWriterRow;
+use unibus_proto::v1::{Reject, WriteStateRequest, WriteStateResponse};
+
+use super::{RoomState, due};
+use crate::fields::{reject, require};
+use crate::key::Key;
+use crate::mutants;
+use crate::rows::{self, Rows};
+use crate::step::Step;
+
+const LIFETIME_MS: u64 = STATE_WRITER_LIFETIME.as_millis() as u64;
+
+pub(super) type Answer = Result<WriteStateResponse, Reject>;
+
+/// The writer of a request.
+pub(super) struct Writer {
+    name: String,
+    number: u64,
+    digest: u32,
+    last: Option<StateWriterRow>,
+}
+
+impl Writer {
+    /// `None` if the request names no writer.
+    pub(super) fn of<R: Rows>(rows: &R, state: &RoomState, user: &str, request: &WriteStateRequest) -> Option<Self> {
+        let id =
+            ProducerId::from_bytes(&request.writer_id).ok().filter(|_| !mutants::is(mutants::WRITE_JUDGED_AGAIN))?;
+        let name = format!("{user} {id}");
+        let last = rows::get(rows, &Key::StateWriter(state.id, &name));
+        Some(Self { name, number: request.number, digest: crc32c::crc32c(&request.encode_to_vec()), last })
+    }
+
+    /// The answer to a request that is not new.
+    pub(super) fn known(&self) -> Option<Answer> {
+        let number = self.number;
+        let last = self.last.as_ref().filter(|last| number <= last.number)?;
+        if number < last.number {
+            let message = format!("write {number} was not applied: its writer has already sent write {}", last.number);
+            return Some(Err(Reject {
+                expected: last.number.saturating_add(1),
+                ..reject(ErrorCode::OutOfOrder, message)
+            }));
+        }
+        if self.digest != last.digest {
+            let message = format!("write {number} of this writer had other content; give each write a higher number");
+            return Some(Err(reject(ErrorCode::IdReused, message)));
+        }
+        Some(last.answer.ok_or_else(|| last.reject.clone().unwrap_or_default()))
+    }
+
+    /// Refuses a new writer if the room remembers too many.
+    pub(super) fn admit(&self, state: &RoomState) -> Result<(), Reject> {
+        require(self.last.is_some() || state.row.writers < ROOM_STATE_WRITERS_MAX, || {
+            let message = format!(
+                "write: the room remembers {ROOM_STATE_WRITERS_MAX} writers of the last ten minutes, which is the limit; \
+                 write from programs that keep running, or try again later"
+            );
+            reject(ErrorCode::RateLimited, message)
+        })
+    }
+
+    pub(super) fn remember<R: Rows>(self, step: &mut Step<'_, R>, state: &mut RoomState, answer: Answer) {
+        if self.last.is_none() {
+            state.row.writers += 1;
+            remind(step, state, &self.name);
+        }
+        let row = StateWriterRow {
+            number: self.number,
+            digest: self.digest,
+            answer: answer.as_ref().ok().copied(),
+            reject: answer.err(),
+            is_idle: false,
+        };
+        rows::put(step.rows, &Key::StateWriter(state.id, &self.name), &row);
+    }
+}
+
+fn remind<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name: &str) {
+    let due_ms = step.now().saturating_add(LIFETIME_MS);
+    rows::put(step.rows, &due::of_writer(state.id, name, due_ms), &());
+}
+
+/// Forgets a writer that was idle from one check to the next. A single jump of the clocks therefore forgets none that is
+/// in use.
+pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
+    let place = Key::StateWriter(state.id, name);
+    let row: StateWriterRow = rows::get(step.rows, &place).expect("a deadline has its writer");
+    if row.is_idle {
+        rows::delete(step.rows, &place);
+        // The totals of a removed room are gone.
+        state.row.writers = state.row.writers.saturating_sub(1);
+    } else {
+        rows::put(step.rows, &place, &StateWriterRow { is_idle: true, ..row });
+        remind(step, state, name);
+    }
+}

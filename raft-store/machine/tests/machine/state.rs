@@ -1,0 +1,479 @@
+//! Keys, locks and schedules.
+
+use bytes::Bytes;
+use prost::Message;
+use unibus_machine::Event;
+use unibus_proto::limits::{ROOM_STATE_BYTES_MAX, ROOM_STATE_HISTORY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::reply::Reply;
+use unibus_proto::log::{LockRenew, Recovery, RoomCreate, StateTick, StateWrite};
+use unibus_proto::v1::timetable::Times;
+use unibus_proto::v1::*;
+
+use crate::common::{CLUSTER, Log, PLAIN, Person, room_id};
+
+const ROOM: &str = "ops.state";
+const SECOND: u64 = 1_000;
+const HOUR: u64 = 3_600 * SECOND;
+
+/// A room of Alice, with Bob as a member.
+struct Scene {
+    log: Log,
+    alice: Person,
+    bob: Person,
+}
+
+fn delete(kind: StateKind, name: &str) -> WriteStateRequest {
+    WriteStateRequest { room_id: room_id(ROOM).to_bytes(), kind: kind.into(), name: name.into(), ..Default::default() }
+}
+
+fn with(kind: StateKind, name: &str, terms: StateTerms, body: impl Into<Bytes>) -> WriteStateRequest {
+    let content = StateContent { terms: Some(terms), body: body.into(), ..Default::default() };
+    WriteStateRequest { content: Some(content), ..delete(kind, name) }
+}
+
+fn put(name: &str, body: impl Into<Bytes>) -> WriteStateRequest {
+    with(StateKind::Key, name, StateTerms::default(), body)
+}
+
+fn lasting(kind: StateKind, name: &str, ttl_ms: u64) -> WriteStateRequest {
+    with(kind, name, StateTerms { ttl_ms, ..Default::default() }, "")
+}
+
+fn schedule(name: &str, times: Times) -> WriteStateRequest {
+    let terms = StateTerms { timetable: Some(Timetable { times: Some(times) }), ..Default::default() };
+    with(StateKind::Schedule, name, terms, "go")
+}
+
+fn numbered(number: u64, request: WriteStateRequest) -> WriteStateRequest {
+    WriteStateRequest { writer_id: vec![1; 8].into(), number, ..request }
+}
+
+fn fence(token: u64) -> Option<Fence> {
+    Some(Fence { lock: "job".into(), token })
+}
+
+impl Scene {
+    fn new() -> Self {
+        Self::with_policy(PLAIN)
+    }
+
+    fn with_policy(policy: RoomPolicy) -> Self {
+        let alice = Person::new("alice");
+        let bob = Person::new("bob");
+        let mut log = Log::newest_shard();
+        let event = RosterEvent { keyrings: policy.encrypt.then_some(true), ..alice.create_event(ROOM, policy) };
+        let create = RoomCreate { event: Some(alice.sign(&event)), actor: Some(alice.proof()), until_acked: true };
+        log.answer(Command::RoomCreate(create));
+        log.add_member(&alice, ROOM, &bob, RoomRole::Member);
+        Self { log, alice, bob }
+    }
+
+    fn command(&self, by: &Person, request: WriteStateRequest) -> Command {
+        let user = by.handle.to_string();
+        Command::StateWrite(StateWrite {
+            request: Some(request),
+            user,
+            device_id: by.device().to_bytes(),
+            agreed_ms: self.log.at_ms,
+        })
+    }
+
+    /// Writes as Bob.
+    fn write(&mut self, request: WriteStateRequest) -> WriteStateResponse {
+        match self.log.answer(self.command(&self.bob, request)) {
+            Reply::State(answer) => answer,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn refused(&mut self, request: WriteStateRequest) -> String {
+        self.log.refused(self.command(&self.bob, request)).code
+    }
+
+    fn entry(&self, kind: StateKind, name: &str) -> Option<StateEntry> {
+        self.log.machine.state_entry(room_id(ROOM), kind, name).entry
+    }
+
+    fn changes(&self, after: u64) -> WatchStateResponse {
+        self.log.machine.state_changes(room_id(ROOM), StateKind::Key, "", after)
+    }
+
+    fn renew(&mut self, token: u64) -> bool {
+        let request = Some(RenewLockRequest { room_id: room_id(ROOM).to_bytes(), fence: fence(token) });
+        self.log.answer(Command::LockRenew(LockRenew { request, user: "bob".into() }))
+            == Reply::Lock(RenewLockResponse { is_held: true })
+    }
+
+    /// Lets time pass and ticks once. Returns the values of the headers of each message that was published.
+    fn tick(&mut self, ms: u64) -> Vec<String> {
+        self.log.at_ms += ms;
+        let tick = StateTick { log_ms: self.log.at_ms, agreed_ms: self.log.at_ms, revoked_devices: Vec::new() };
+        let mut published = Vec::new();
+        for event in self.log.apply(Command::StateTick(tick)).events {
+            let Event::Appended { deliveries, .. } = event else { continue };
+            let Some(delivery::Entry::Message(message)) = Delivery::decode(deliveries[0].bytes.clone()).unwrap().entry
+            else {
+                panic!("not a message")
+            };
+            published.push(message.headers.iter().map(|header| &*header.value).collect::<Vec<_>>().join(" "));
+        }
+        published
+    }
+
+    fn remove_bob(&mut self) {
+        self.log.roster(&self.alice, ROOM, |event| {
+            event.set_op(RosterOp::Remove);
+            event.subject_user = "bob".into();
+        });
+    }
+
+    /// Stores a keyring of Bob for the room as it is now.
+    fn keyring(&mut self, is_for_state: bool) -> [u8; 32] {
+        let room = self.log.machine.room(room_id(ROOM)).unwrap();
+        let terms = KeyringTerms {
+            room_id: room_id(ROOM).to_bytes(),
+            user: "bob".into(),
+            device_id: self.bob.device().to_bytes(),
+            epoch: room.epoch,
+            roster_hash: room.roster_hash,
+            is_for_state,
+            ..Default::default()
+        };
+        let signed =
+            Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&self.bob.device_key]);
+        let id = signed.payload_hash();
+        let put = PutKeyringRequest { keyring: Some(signed), actor: Some(self.bob.proof()), ..Default::default() };
+        assert!(matches!(self.log.answer(Command::KeyringPut(put)), Reply::Done(_)));
+        id
+    }
+}
+
+fn sealed(keyring: [u8; 32], basis: u64) -> WriteStateRequest {
+    let mut request = with(
+        StateKind::Key,
+        "secret",
+        StateTerms { keyring_id: keyring.to_vec().into(), basis, ..Default::default() },
+        "?",
+    );
+    request.content.as_mut().unwrap().signature = vec![1; 64].into();
+    request
+}
+
+#[test]
+fn a_failed_condition_changes_nothing_and_names_the_revision() {
+    let mut scene = Scene::new();
+    let first = scene.write(WriteStateRequest { if_revision: Some(0), ..put("a", "1") }).revision;
+
+    for wrong in [0, first + 1] {
+        let answer = scene.write(WriteStateRequest { if_revision: Some(wrong), ..put("a", "2") });
+        assert_eq!((answer.outcome(), answer.revision), (WriteOutcome::ConditionFailed, first));
+    }
+    assert_eq!(scene.entry(StateKind::Key, "a").unwrap().content.unwrap().body, "1");
+
+    assert!(
+        scene.write(WriteStateRequest { if_revision: Some(first), ..delete(StateKind::Key, "a") }).revision > first
+    );
+    assert_eq!(scene.write(delete(StateKind::Key, "a")).revision, 0);
+}
+
+#[test]
+fn a_retry_gets_its_first_answer_and_a_late_copy_is_refused() {
+    let mut scene = Scene::new();
+    scene.write(put("a", "taken"));
+    let create = numbered(1, WriteStateRequest { if_revision: Some(0), ..put("a", "mine") });
+    let failed = scene.write(create.clone());
+    scene.write(delete(StateKind::Key, "a"));
+
+    // One jump of the clocks does not make the shard forget the writer.
+    scene.tick(HOUR);
+    assert_eq!(scene.write(create.clone()), failed);
+    assert_eq!(scene.refused(numbered(1, put("a", "other"))), "ID_REUSED");
+    scene.write(numbered(2, put("b", "")));
+    assert_eq!(scene.refused(create), "OUT_OF_ORDER");
+    assert_eq!(scene.entry(StateKind::Key, "a"), None);
+
+    for _ in 0..2 {
+        scene.tick(HOUR);
+    }
+    assert_eq!(scene.log.machine.state_deadlines(), Default::default());
+}
+
+#[test]
+fn watchers_see_an_expiry_and_are_reset_once_the_changes_are_gone() {
+    let mut scene = Scene::new();
+    let put = scene.write(lasting(StateKind::Key, "ban", 5 * SECOND)).revision;
+    scene.tick(5 * SECOND - 1);
+    assert!(scene.entry(StateKind::Key, "ban").is_some());
+
+    scene.tick(1);
+    let changes = scene.changes(put).changes;
+    assert!(matches!(&changes[..], [gone] if gone.name == "ban" && gone.content.is_none() && gone.user.is_empty()));
+
+    scene.tick(HOUR);
+    assert!(scene.changes(put).is_reset && !scene.changes(changes[0].revision).is_reset);
+    assert!(scene.changes(u64::MAX).is_reset);
+}
+
+#[test]
+fn a_watch_goes_on_from_every_position_while_changes_of_any_size_come_and_go() {
+    let mut scene = Scene::new();
+    // Revisions that are ahead of the clock are adjacent, so changes of different ages share rows.
+    let history = scene.log.at_ms;
+    scene.log.answer(Command::Recovery(Recovery { history, revisions_from: 1 << 52, ..Default::default() }));
+    scene.log.at_ms += SECOND;
+    let mut revisions = vec![scene.log.machine.state_position()];
+
+    for (kept, count) in [(2, 20), (20, 40), (1, 20)] {
+        let mut oldest = revisions.len() - 1;
+        for written in 1..=count {
+            let size = if revisions.len() % 11 == 0 { 5_000 } else { 10 };
+            revisions.push(scene.write(put("a", vec![0; size])).revision);
+            if written > kept {
+                oldest += 1;
+                assert!(scene.changes(revisions[oldest - 1]).is_reset);
+            }
+            for at in oldest..revisions.len() {
+                let found: Vec<_> = scene.changes(revisions[at]).changes.iter().map(|it| it.revision).collect();
+                assert_eq!(found, revisions[at + 1..]);
+            }
+            scene.tick(HOUR / kept);
+        }
+        scene.tick(HOUR);
+    }
+}
+
+#[test]
+fn a_position_from_an_earlier_room_of_the_subject_is_reset() {
+    let mut scene = Scene::new();
+    let earlier = scene.write(put("a", "")).revision;
+    scene.log.at_ms += SECOND;
+    scene.log.answer(scene.alice.create("ops.later"));
+
+    let later = room_id("ops.later");
+    let changes = |after| scene.log.machine.state_changes(later, StateKind::Key, "", after);
+    assert!(changes(earlier).is_reset);
+    assert!(!changes(scene.log.machine.state_page(later, StateKind::Key, "", "").position).is_reset);
+}
+
+#[test]
+fn pages_have_every_key_of_a_prefix_once() {
+    let mut scene = Scene::new();
+    let names: Vec<_> = (0..70).map(|number| format!("big/{number:02}")).collect();
+    for name in names.iter().map(String::as_str).chain(["big", "big0", "a"]) {
+        scene.write(put(name, vec![0; STATE_VALUE_BYTES_MAX]));
+    }
+
+    let mut listed: Vec<String> = Vec::new();
+    for has_more in [true, true, false] {
+        let page =
+            scene.log.machine.state_page(room_id(ROOM), StateKind::Key, "big/", listed.last().map_or("", |it| it));
+        assert_eq!(page.has_more, has_more);
+        listed.extend(page.entries.into_iter().map(|entry| entry.name));
+    }
+    assert_eq!(listed, names);
+}
+
+#[test]
+fn a_full_room_refuses_growth_and_keeps_few_changes() {
+    let mut scene = Scene::new();
+    let large = |number: u64| put(&number.to_string(), vec![0; STATE_VALUE_BYTES_MAX]);
+    let fitting = ROOM_STATE_BYTES_MAX / STATE_VALUE_BYTES_MAX as u64 - 1;
+    for number in 0..fitting {
+        assert!(matches!(scene.log.apply_unchecked(scene.command(&scene.bob, large(number))), Reply::State(_)));
+    }
+
+    assert_eq!(scene.refused(large(fitting)), "QUOTA_EXCEEDED");
+    assert_eq!(scene.write(large(0)).outcome(), WriteOutcome::Done);
+    let size = scene.log.machine.group_row().state.unwrap().size.unwrap();
+    assert!((ROOM_STATE_HISTORY_BYTES_MAX / 2..=ROOM_STATE_HISTORY_BYTES_MAX).contains(&size.history_bytes));
+}
+
+#[test]
+fn bad_writes_are_refused() {
+    let mut scene = Scene::new();
+    let never = Calendar { minutes: 1, hours: 1, days: 1 << 30, months: 1 << 2, weekdays: 0x7f, ..Default::default() };
+    for bad in [
+        put("", ""),
+        put(&"n".repeat(256), ""),
+        put("a\nb", ""),
+        put("a", vec![0; STATE_VALUE_BYTES_MAX + 1]),
+        delete(StateKind::Unspecified, "a"),
+        lasting(StateKind::Key, "a", u64::MAX),
+        lasting(StateKind::Lock, "job", 9 * SECOND),
+        lasting(StateKind::Lock, "job", 301 * SECOND),
+        lasting(StateKind::Schedule, "s", 0),
+        schedule("s", Times::EveryMs(999)),
+        schedule("s", Times::AtMs(u64::MAX)),
+        schedule("s", Times::Calendar(never)),
+    ] {
+        assert_eq!(scene.refused(bad), "INVALID");
+    }
+    scene.remove_bob();
+    assert_eq!(scene.refused(put("a", "")), "ROOM_NOT_FOUND");
+    assert_eq!(Scene::with_policy(RoomPolicy { persist: false, ..PLAIN }).refused(put("a", "")), "INVALID");
+}
+
+#[test]
+fn a_lock_has_one_holder_and_its_fence_ends_with_it() {
+    let mut scene = Scene::new();
+    let acquire = lasting(StateKind::Lock, "job", 10 * SECOND);
+    let token = scene.write(acquire.clone()).revision;
+    let fenced = |token| WriteStateRequest { fence: fence(token), ..put("a", "") };
+
+    scene.tick(9 * SECOND);
+    assert!(scene.renew(token) && !scene.renew(token + 1));
+    scene.tick(9 * SECOND);
+    assert_eq!(scene.write(acquire.clone()).outcome(), WriteOutcome::ConditionFailed);
+    assert_eq!(scene.write(fenced(token)).outcome(), WriteOutcome::Done);
+
+    // No tick has removed the lock yet.
+    scene.log.at_ms += SECOND;
+    assert_eq!(scene.write(fenced(token)).outcome(), WriteOutcome::LockLost);
+    assert!(!scene.renew(token));
+    assert!(scene.write(acquire).revision > token);
+    assert_eq!(scene.write(fenced(token)).outcome(), WriteOutcome::LockLost);
+}
+
+#[test]
+fn only_an_admin_breaks_a_lock() {
+    let mut scene = Scene::new();
+    let token = scene.write(lasting(StateKind::Lock, "job", 10 * SECOND)).revision;
+    assert_eq!(scene.refused(delete(StateKind::Lock, "job")), "FORBIDDEN");
+    scene.log.answer(scene.command(&scene.alice, delete(StateKind::Lock, "job")));
+    assert!(!scene.renew(token));
+}
+
+#[test]
+fn a_restore_ends_locks_and_watches_and_tokens_rise_above_the_lost_ones() {
+    for lost_token in [0, 1 << 52] {
+        let mut scene = Scene::new();
+        let acquire = lasting(StateKind::Lock, "job", 300 * SECOND);
+        let token = scene.write(acquire.clone()).revision;
+        scene.log.at_ms += SECOND;
+        let history = scene.log.at_ms;
+        scene.log.answer(Command::Recovery(Recovery { history, revisions_from: lost_token, ..Default::default() }));
+
+        assert!(!scene.renew(token) && scene.changes(token).is_reset);
+        let paused = scene.write(acquire.clone());
+        assert_eq!((paused.outcome(), paused.paused_ms), (WriteOutcome::LocksPaused, 300 * SECOND));
+        assert!(paused.position > lost_token.max(history * 1_000));
+        scene.tick(301 * SECOND);
+        assert!(scene.write(acquire).revision > paused.position);
+    }
+}
+
+#[test]
+fn a_restore_counts_from_the_start_of_the_new_nodes() {
+    let mut scene = Scene::new();
+    let acquire = lasting(StateKind::Lock, "job", 300 * SECOND);
+    scene.write(acquire.clone());
+    let history = scene.log.at_ms;
+    scene.log.answer(Command::Recovery(Recovery { history, ..Default::default() }));
+
+    // The old cluster goes on for an hour, and gives out this revision.
+    scene.log.at_ms += HOUR;
+    let lost = (scene.log.at_ms - SECOND) * 1_000;
+    assert!(scene.changes(lost).is_reset);
+    let paused = scene.write(acquire.clone());
+    assert_eq!((paused.outcome(), paused.paused_ms), (WriteOutcome::LocksPaused, 300 * SECOND));
+
+    scene.tick(300 * SECOND);
+    assert!(scene.write(acquire).revision > lost);
+    assert!(scene.changes(lost).is_reset && !scene.changes(paused.position).is_reset);
+}
+
+#[test]
+fn each_occurrence_fires_once_and_missed_ones_are_counted() {
+    let mut scene = Scene::new();
+    assert_eq!(scene.write(schedule("beat", Times::EveryMs(10 * SECOND))).due_ms, 10 * SECOND);
+    scene.write(schedule("later", Times::AfterMs(2 * SECOND)));
+
+    assert_eq!(scene.tick(2 * SECOND - 1), [""; 0]);
+    assert_eq!(scene.tick(1), ["later 3000"]);
+    assert_eq!(scene.entry(StateKind::Schedule, "later"), None);
+
+    // Putting it again does not skip the occurrence that is due.
+    scene.log.at_ms = 10 * SECOND;
+    scene.write(schedule("beat", Times::EveryMs(10 * SECOND)));
+    assert_eq!(scene.tick(0), ["beat 10000"]);
+    assert_eq!(scene.tick(0), [""; 0]);
+    assert_eq!(scene.tick(35 * SECOND), ["beat 40000 2"]);
+
+    scene.write(delete(StateKind::Schedule, "beat"));
+    assert_eq!(scene.tick(HOUR), [""; 0]);
+}
+
+#[test]
+fn a_schedule_is_suspended_when_its_author_or_device_loses_access() {
+    let mut scene = Scene::new();
+    scene.write(schedule("stolen", Times::EveryMs(SECOND)));
+    scene.write(schedule("left", Times::EveryMs(HOUR)));
+    let tick = StateTick { log_ms: 0, agreed_ms: 2 * SECOND, revoked_devices: vec![scene.bob.device().to_bytes()] };
+    assert_eq!(scene.log.apply(Command::StateTick(tick)).events, []);
+    scene.remove_bob();
+
+    assert_eq!(scene.tick(HOUR), [""; 0]);
+    assert!(scene.entry(StateKind::Schedule, "stolen").unwrap().suspended.contains("revoked"));
+    assert!(scene.entry(StateKind::Schedule, "left").unwrap().suspended.contains("may no longer publish"));
+
+    scene.log.answer(scene.command(&scene.alice, schedule("left", Times::EveryMs(HOUR))));
+    assert_eq!(scene.tick(HOUR), ["left 7200000"]);
+}
+
+#[test]
+fn an_encrypted_room_takes_values_under_its_current_keyring_with_rising_bases() {
+    let mut scene = Scene::with_policy(RoomPolicy { encrypt: true, ..PLAIN });
+    assert_eq!(scene.refused(put("secret", "clear")), "NOT_ENCRYPTED");
+    let of_messages = scene.keyring(false);
+    assert_eq!(scene.refused(sealed(of_messages, 0)), "EPOCH_STALE");
+
+    let keyring = scene.keyring(true);
+    let first = scene.write(sealed(keyring, 0)).revision;
+    for stale in [0, first - 1, first + 1] {
+        assert_eq!(scene.write(sealed(keyring, stale)).outcome(), WriteOutcome::BasisStale);
+    }
+    scene.write(delete(StateKind::Key, "secret"));
+    let refused = scene.write(sealed(keyring, first));
+    assert_eq!(refused.outcome(), WriteOutcome::BasisStale);
+    assert_eq!(scene.write(sealed(keyring, refused.position)).outcome(), WriteOutcome::Done);
+
+    scene.log.add_member(&scene.alice, ROOM, &Person::new("carol"), RoomRole::Reader);
+    assert_eq!(scene.refused(sealed(keyring, scene.log.machine.state_position())), "EPOCH_STALE");
+}
+
+#[test]
+fn a_keyring_stays_as_long_as_a_value_needs_it() {
+    let mut scene = Scene::with_policy(RoomPolicy { encrypt: true, ..PLAIN });
+    let keyring = scene.keyring(true);
+    scene.write(sealed(keyring, 0));
+    let is_kept_for_days = |scene: &mut Scene| {
+        (0..4).for_each(|_| scene.log.pass(25 * HOUR));
+        scene.log.machine.keyring(room_id(ROOM), &keyring, &[]).is_some()
+    };
+
+    assert!(is_kept_for_days(&mut scene));
+    scene.write(delete(StateKind::Key, "secret"));
+    assert!(!is_kept_for_days(&mut scene));
+}
+
+#[test]
+fn a_removed_room_leaves_no_state() {
+    let mut scene = Scene::new();
+    for number in 0..1_500 {
+        scene.log.apply_unchecked(
+            scene.command(&scene.bob, numbered(number, lasting(StateKind::Key, &number.to_string(), HOUR))),
+        );
+    }
+    scene.write(schedule("beat", Times::EveryMs(SECOND)));
+
+    scene.log.roster(&scene.alice, ROOM, |event| event.set_op(RosterOp::Close));
+    assert_eq!(scene.tick(SECOND), [""; 0]);
+    scene.log.pass(SECOND);
+
+    assert_eq!(scene.log.machine.group_row().state.unwrap().size, Some(Default::default()));
+    for _ in 0..2 {
+        scene.tick(HOUR);
+    }
+    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] < 70));
+}
