@@ -43,12 +43,18 @@ type Bus struct {
 	identity *signed.Identity
 	announce sync.Once
 	unseen   unseen
+	// closed is closed once the first Close has set closeErr.
+	closed   chan struct{}
+	closeErr error
 
 	mu sync.Mutex
 	// rooms holds the rooms in use by id, so that all lookups of a room share one publisher.
 	rooms    map[string]*Room
 	replaced []*Room
+	locks    map[*Lock]struct{}
 	isClosed bool
+	// lockRequests counts the requests for locks that are under way.
+	lockRequests sync.WaitGroup
 }
 
 // ConnectOption is an option of [Connect].
@@ -112,7 +118,10 @@ func Connect(ctx context.Context, options ...ConnectOption) (*Bus, error) {
 		conn.Close(err)
 		return nil, err
 	}
-	return &Bus{conn: conn, keys: keys, identity: given.Identity, rooms: map[string]*Room{}}, nil
+	bus := &Bus{conn: conn, keys: keys, identity: given.Identity, rooms: map[string]*Room{}}
+	bus.locks = map[*Lock]struct{}{}
+	bus.closed = make(chan struct{})
+	return bus, nil
 }
 
 // User returns the name of the signed-in user.
@@ -122,9 +131,10 @@ func (b *Bus) User() string { return b.identity.Device.User }
 // other nodes. It neither encrypts nor verifies anything.
 func (b *Bus) Conn() grpc.ClientConnInterface { return b.conn }
 
-// Close waits for the answers to all publishes until the context ends, and then ends all other calls. The error is
-// [ErrOutcomeUnknown] if messages were left unanswered, or else the first failure of an enqueued message for which
-// [Pending.Wait] was not called. Closing again does nothing.
+// Close waits for the answers to all publishes and releases all held locks until the context ends, and then ends all
+// other calls. The error is [ErrOutcomeUnknown] if messages were left unanswered, or else the first failure of an
+// enqueued message for which [Pending.Wait] was not called. A further call waits for the first, and returns the same
+// result.
 func (b *Bus) Close(ctx context.Context) error {
 	b.mu.Lock()
 	wasClosed := b.isClosed
@@ -133,8 +143,26 @@ func (b *Bus) Close(ctx context.Context) error {
 	b.replaced = nil
 	clear(b.rooms)
 	b.mu.Unlock()
-	defer b.conn.Close(publish.Closed())
+	if !wasClosed {
+		b.closeErr = b.flush(ctx, rooms)
+		close(b.closed)
+	}
 
+	select {
+	case <-b.closed:
+	case <-ctx.Done():
+	}
+	// If both have happened, the result counts.
+	select {
+	case <-b.closed:
+		return b.closeErr
+	default:
+		return fault.New(fault.OutcomeUnknown, "close: an earlier Close still waits for messages, which may be stored")
+	}
+}
+
+func (b *Bus) flush(ctx context.Context, rooms []*Room) error {
+	defer b.conn.Close(publish.Closed())
 	for _, room := range rooms {
 		room.publisher.Refuse()
 	}
@@ -142,11 +170,10 @@ func (b *Bus) Close(ctx context.Context) error {
 	for _, room := range rooms {
 		unanswered += room.publisher.Drain(ctx)
 	}
+	b.releaseLocks(ctx)
+	b.keys.SaveBases()
 	if unanswered > 0 {
 		return fault.New(fault.OutcomeUnknown, "close: %d messages are unanswered, and may be stored", unanswered)
-	}
-	if wasClosed {
-		return nil
 	}
 	return b.unseen.err()
 }

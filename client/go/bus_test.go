@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/iotest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -189,13 +191,9 @@ func TestOnlyAHandlerThatReturnsAcknowledges(t *testing.T) {
 		return nil
 	}
 
-	// A failed job becomes a dead letter with the first fetch after its pause.
+	done(consumer.Run(ctx, handle, Parallel(5), HandlerTimeout(time.Second), UntilEmpty()))
 	request := &v1.ListDeadRequest{Room: names.ByID(room.id), Name: "w"}
-	var letters []*v1.DeadMessage
-	for len(letters) < 4 {
-		done(consumer.Run(ctx, handle, Parallel(5), HandlerTimeout(time.Second), UntilEmpty()))
-		letters = ok(v1.NewConsumerServiceClient(bus.Conn()).ListDead(ctx, request)).Messages
-	}
+	letters := ok(v1.NewConsumerServiceClient(bus.Conn()).ListDead(ctx, request)).Messages
 	var reasons []string
 	for _, dead := range letters {
 		reasons = append(reasons, dead.Reason)
@@ -255,11 +253,112 @@ func TestCloseReportsFailuresThatNobodyHasAwaited(t *testing.T) {
 		if isAwaited {
 			<-pending.message.Done
 			fails(t, errorOf(pending.Wait(ctx)), ErrIDReused, "")
+			done(bus.Close(ctx))
 		} else {
 			fails(t, bus.Close(ctx), ErrIDReused, "close: 1 of the enqueued")
+			fails(t, bus.Close(ctx), ErrIDReused, "close: 1 of the enqueued")
 		}
-		done(bus.Close(ctx))
 	}
+}
+
+func TestASecondCloseWaitsForTheFirst(t *testing.T) {
+	ctx := limited(t)
+	var nodes liar
+	bus := connect(t, nodes.option())
+	room := ok(bus.EnsureRoom(ctx, unique("close.r")))
+	released := make(chan struct{})
+	tell(&nodes, func(any) { <-released })
+	ok(room.Enqueue(ctx, []byte("in flight")))
+	go bus.Close(ctx)
+	for isClosed := false; !isClosed; time.Sleep(time.Millisecond) {
+		bus.mu.Lock()
+		isClosed = bus.isClosed
+		bus.mu.Unlock()
+	}
+
+	brief, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+	defer cancel()
+	fails(t, bus.Close(brief), ErrOutcomeUnknown, "an earlier Close")
+	close(released)
+	done(bus.Close(ctx))
+	same(t, "stored", texts(t, ok(connect(t).Room(ctx, room.Subject()))), "in flight")
+}
+
+// cancelling ends a context with its first read.
+type cancelling struct {
+	*strings.Reader
+	cancel func()
+}
+
+func (c cancelling) Read(p []byte) (int, error) {
+	c.cancel()
+	return c.Reader.Read(p)
+}
+
+func TestAFailedUploadRewindsItsSourceOrForbidsARetry(t *testing.T) {
+	ctx := limited(t)
+	room := ok(connect(t).EnsureRoom(ctx, unique("files.r")))
+	for _, isSeeker := range []bool{true, false} {
+		brief, cancel := context.WithCancel(ctx)
+		defer cancel()
+		var source io.Reader = cancelling{strings.NewReader("head content"), cancel}
+		ok(source.(io.Seeker).Seek(int64(len("head ")), io.SeekStart))
+		if !isSeeker {
+			source = struct{ io.Reader }{source}
+		}
+
+		failed, _ := errors.AsType[*Error](errorOf(room.PutFile(brief, "data", source)))
+		same(t, "may be repeated", failed.Retry != RetryNever, isSeeker)
+		if isSeeker {
+			var stored strings.Builder
+			ok(room.CopyFile(ctx, ok(room.PutFile(ctx, "data", source)).Sequence, &stored))
+			same(t, "content", stored.String(), "content")
+		} else {
+			fails(t, failed, ErrCancelled, "the source is consumed")
+		}
+	}
+
+	err := errorOf(room.PutFile(ctx, "data", iotest.ErrReader(io.ErrClosedPipe)))
+	fails(t, err, ErrInvalid, "the reader's error")
+	same(t, "cause", errors.Is(err, io.ErrClosedPipe), true)
+}
+
+func TestACopyThatFailsHalfwayForbidsARetry(t *testing.T) {
+	ctx := limited(t)
+	var nodes liar
+	room := ok(connect(t, nodes.option()).EnsureRoom(ctx, unique("files.r")))
+	file := ok(room.PutFile(ctx, "data", bytes.NewReader(make([]byte, (partsPerFetch+1)*partBytes))))
+	brief, cancel := context.WithCancel(ctx)
+	defer cancel()
+	tell(&nodes, func(*v1.FetchRangeResponse) { cancel() })
+
+	failed, _ := errors.AsType[*Error](errorOf(room.CopyFile(brief, file.Sequence, io.Discard)))
+	fails(t, failed, ErrCancelled, "the target holds unverified bytes")
+	same(t, "retry", failed.Retry, RetryNever)
+}
+
+func TestUntilEmptyWaitsForRetriesAndReportsAMissingKey(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	prefix := unique("retry")
+	room := ok(bus.EnsureRoom(ctx, prefix+".r"))
+	ok(room.Publish(ctx, []byte("job")))
+	var deliveries []int
+	handle := func(_ context.Context, m *Message) error {
+		if deliveries = append(deliveries, m.Deliveries); m.Deliveries == 1 {
+			return errors.New("not yet")
+		}
+		return nil
+	}
+	done(room.Consumer("one").Run(ctx, handle, UntilEmpty()))
+	done(bus.Consumer(prefix+".>", "all").Run(ctx, handle, UntilEmpty()))
+	same(t, "deliveries", fmt.Sprint(deliveries), "[1 2 1 2]")
+
+	bob := newUser("bob")
+	done(room.AddMember(ctx, bob.name, RoleMember))
+	failed, _ := errors.AsType[*Error](bob.connect(t).Consumer(room.Subject(), "w").Run(ctx, handle, UntilEmpty()))
+	same(t, "refusal", failed.Refusal, "KEY_PENDING")
+	same(t, "retry", failed.Retry, RetryAfterRepair)
 }
 
 func TestAFileWithARepeatedIDIsADuplicate(t *testing.T) {

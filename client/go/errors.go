@@ -14,7 +14,8 @@ import (
 //	Retry    whether the call may be repeated
 //	Happened whether the call may have taken effect
 //	Remedy   what a person can do about it
-//	Refusal  why one message cannot be read, such as "KEY_PENDING"; empty for other errors
+//	Refusal  why one message or value cannot be read, such as "KEY_PENDING"; empty for other errors
+//	Revision the current revision after [ErrConditionFailed], and the holder's token after [ErrLockHeld]
 type Error = fault.Error
 
 // Code is the reason why a call failed. docs/reference/errors.md explains each one.
@@ -31,6 +32,7 @@ const (
 	ErrConsumerNotFound = fault.ConsumerNotFound
 	ErrAlreadyExists    = fault.AlreadyExists
 	ErrNotEncrypted     = fault.NotEncrypted
+	ErrOutOfOrder       = fault.OutOfOrder
 	ErrIDReused         = fault.IDReused
 	ErrRoomClosed       = fault.RoomClosed
 	ErrVersionSkew      = fault.VersionSkew
@@ -45,6 +47,18 @@ const (
 	ErrCorrupt          = fault.Corrupt
 	// ErrCancelled means that the context has ended. The error also matches the context's error.
 	ErrCancelled = fault.Cancelled
+)
+
+// The codes of calls about keys, locks and schedules that have changed nothing.
+const (
+	// ErrNotFound means that a key is absent, or a lock is free.
+	ErrNotFound = fault.NotFound
+	// ErrConditionFailed means that an entry does not have the revision that a write required.
+	ErrConditionFailed = fault.ConditionFailed
+	// ErrLockHeld means that a lock could not be had for the whole wait.
+	ErrLockHeld = fault.LockHeld
+	// ErrLockLost means that a lock has expired, or was released or broken.
+	ErrLockLost = fault.LockLost
 )
 
 // The values of an error's field Retry.

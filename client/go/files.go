@@ -58,9 +58,49 @@ func localError(step string, err error) error {
 	return fault.Advise(e, "check the path, its permissions and the free space")
 }
 
+// counter counts the bytes that pass through a reader or a writer.
+type counter int64
+
+func (c *counter) Write(p []byte) (int, error) {
+	*c += counter(len(p))
+	return len(p), nil
+}
+
+// unrepeatable returns a copy of err that forbids repeating the call with the same reader or writer.
+func unrepeatable(err error, problem, remedy string) error {
+	e := *fault.Of(err)
+	e.Message += "; " + problem
+	e.Retry = fault.Never
+	return fault.Advise(&e, remedy)
+}
+
+// rewind moves a reader back by a number of bytes, and reports whether it could.
+func rewind(content io.Reader, count counter) bool {
+	seeker, isSeeker := content.(io.Seeker)
+	if !isSeeker {
+		return false
+	}
+	_, err := seeker.Seek(-int64(count), io.SeekCurrent)
+	return err == nil
+}
+
 // PutFile stores content of any size without holding it in memory. Readers find the file only once it is complete.
-// The options apply to the message that names the file.
+// The options apply to the message that names the file. The error is [ErrOutOfOrder] if the cluster is restored
+// meanwhile.
+//
+// After an error, content that is an [io.Seeker] is back where it was. If the call has taken bytes from any other
+// reader, the error says so and has [RetryNever], because the rest would be stored as a truncated file.
 func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, options ...PublishOption) (File, error) {
+	var taken counter
+	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), options)
+	if err != nil && taken > 0 && !rewind(content, taken) {
+		const problem = "the source is consumed, so repeating the call with it would store a truncated file"
+		return File{}, unrepeatable(err, problem, "open the source again, and pass the new one")
+	}
+	return file, err
+}
+
+func (r *Room) putFile(ctx context.Context, name string, content io.Reader, options []PublishOption) (File, error) {
 	options = append(slices.Clip(options), WithHeader(typeHeader, fileType))
 	if err := r.check(nil, apply(publishOptions{}, options)); err != nil {
 		return File{}, err
@@ -74,14 +114,21 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 		Key:         signed.Random(chacha20poly1305.KeySize),
 		NoncePrefix: signed.Random(noncePrefixBytes),
 	}
+	history, err := r.bus.history(ctx)
+	if err != nil {
+		return File{}, err
+	}
 	if err := r.putParts(ctx, blob, bufio.NewReader(content)); err != nil {
+		return File{}, err
+	}
+	if err := r.checkUnrestored(ctx, blob, history); err != nil {
 		return File{}, err
 	}
 
 	// A user who may only publish cannot look the room up.
-	if now, _ := r.bus.lookUp(ctx, names.ByID(r.id)); blob.Parts[0].FirstSequence < now.GetFloor() {
-		err := fault.New(fault.QuotaExceeded, "put %q: retention deleted its first parts before it was complete", name)
-		return File{}, fault.Advise(err, "raise the room's limit with `unibusctl room update`")
+	room, _ := r.bus.lookUp(ctx, names.ByID(r.id))
+	if err := checkKept(blob, floorAfterMessage(room, blob)); err != nil {
+		return File{}, err
 	}
 	ack, err := r.Publish(ctx, signed.Encode(blob), options...)
 	if err != nil {
@@ -90,7 +137,52 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	if ack.Duplicate {
 		return File{Sequence: ack.Sequence, Duplicate: true}, nil
 	}
+
+	// The message may have waited out a restore.
+	if err := r.checkUnrestored(ctx, blob, history); err != nil {
+		return File{}, fault.Uncertain(err)
+	}
+
+	// Only the nodes know how many bytes the entries take, and others may have published meanwhile.
+	if room.GetPolicy().GetRetention() != nil {
+		room, _ = r.bus.lookUp(ctx, names.ByID(r.id))
+		if err := checkKept(blob, room.GetFloor()); err != nil {
+			return File{}, err
+		}
+	}
 	return File{Name: name, Size: int64(blob.Size), Sequence: ack.Sequence}, nil
+}
+
+// checkUnrestored fails if the cluster's history is no longer the one in which an upload began.
+func (r *Room) checkUnrestored(ctx context.Context, blob *v1.Blob, began uint64) error {
+	if history, err := r.bus.history(ctx); err != nil || history == began {
+		return err
+	}
+	const problem = "put %.80q: the cluster was restored during the upload, which loses the parts that its backup lacks"
+	return fault.Advise(fault.New(fault.OutOfOrder, problem, blob.Name), "store the file again from its beginning")
+}
+
+// floorAfterMessage returns a lower bound of the room's floor once the message of a file is stored behind its parts.
+func floorAfterMessage(room *v1.Room, blob *v1.Blob) uint64 {
+	limits := room.GetPolicy().GetRetention()
+	sequence := room.GetHead() + 1
+	switch {
+	case limits.GetMaxBytes() > 0 && blob.Size >= limits.GetMaxBytes():
+		return sequence
+	case limits.GetMaxMessages() > 0 && limits.GetMaxMessages() <= sequence:
+		return max(room.GetFloor(), sequence+1-limits.GetMaxMessages())
+	}
+	return room.GetFloor()
+}
+
+// checkKept fails if a file has a part below a room's floor.
+func checkKept(blob *v1.Blob, floor uint64) error {
+	if blob.Parts[0].FirstSequence >= floor {
+		return nil
+	}
+	const problem = "put %.80q: the room's retention cannot keep all its parts and its message, so nobody can fetch it"
+	err := fault.New(fault.QuotaExceeded, problem, blob.Name)
+	return fault.Advise(err, "raise the room's limit with `unibusctl room update`")
 }
 
 func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader) error {
@@ -109,7 +201,8 @@ func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reade
 			_, err = content.Peek(1)
 		}
 		if isLast = err == io.EOF; err != nil && !isLast {
-			return localError("put "+blob.Name, err)
+			unread := fault.New(fault.Invalid, "put %.80q: read the content: %v", blob.Name, err)
+			return fault.Advise(fault.Because(unread, err), "remove the cause of the reader's error")
 		}
 		sealed := cipher.Seal(nil, partNonce(blob, number, isLast), buffer.Bytes(), nil)
 		sum.Write(sealed)
@@ -152,7 +245,7 @@ func (r *Room) GetFile(ctx context.Context, sequence uint64, path string) (File,
 	defer os.Remove(partial)
 	defer target.Close()
 
-	file, err := r.CopyFile(ctx, sequence, target)
+	file, err := r.copyFile(ctx, sequence, target)
 	if err != nil {
 		return File{}, err
 	}
@@ -166,8 +259,17 @@ func (r *Room) GetFile(ctx context.Context, sequence uint64, path string) (File,
 }
 
 // CopyFile streams the file at a sequence to a writer. The file's hash is verified at the end, so discard all that was
-// written after an error.
+// written after an error. Such an error has [RetryNever].
 func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
+	var written counter
+	file, err := r.copyFile(ctx, sequence, io.MultiWriter(&written, target))
+	if err != nil && written > 0 {
+		return File{}, unrepeatable(err, "the target holds unverified bytes", "discard them, and pass an empty target")
+	}
+	return file, err
+}
+
+func (r *Room) copyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
 	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd()) {
 		if err == nil && m.Sequence == sequence {
 			_, err = m.Body()
@@ -216,7 +318,8 @@ func (r *Room) getParts(ctx context.Context, blob *v1.Blob, target io.Writer) er
 					return altered("a part was altered or replaced")
 				}
 				if _, err := target.Write(part); err != nil {
-					return localError("write the file", err)
+					unwritten := fault.New(fault.Invalid, "get the file %.80q: write the content: %v", blob.Name, err)
+					return fault.Advise(fault.Because(unwritten, err), "remove the cause of the write error")
 				}
 				size += uint64(len(part))
 				number++

@@ -34,7 +34,8 @@ func HandlerTimeout(limit time.Duration) WorkOption {
 	return func(o *workOptions) { o.timeout = limit }
 }
 
-// UntilEmpty ends a worker once no job is due and none of its handlers runs.
+// UntilEmpty ends a worker once no job is left, apart from those that other workers hold. It waits for the retries of
+// failed jobs. The key of a job that cannot be decrypted may never come, so the worker then ends with that job's error.
 func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true } }
 
 // OnReady calls a function once the consumer exists or the service is subscribed.

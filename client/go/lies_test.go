@@ -171,7 +171,11 @@ func resealed(e e2e.Entry, change func(*v1.SealedBody)) e2e.Entry {
 }
 
 func (s *scene) keyringOf(e e2e.Entry) *v1.StoredKeyring {
-	request := &v1.GetKeyringRequest{Room: names.ByID(e.Room), KeyringId: sealOf(e).KeyringId}
+	return s.keyringByID(e.Room, sealOf(e).KeyringId)
+}
+
+func (s *scene) keyringByID(room string, id []byte) *v1.StoredKeyring {
+	request := &v1.GetKeyringRequest{Room: names.ByID(room), KeyringId: id}
 	return ok(v1.NewKeyringServiceClient(s.room.bus.conn).GetKeyring(s.ctx, request)).Keyring
 }
 
@@ -348,7 +352,10 @@ func TestLiesAboutWraps(t *testing.T) {
 	}
 	tell(&s.liar, func(answer *v1.GetKeyringResponse) { answer.Keyring = earlier })
 	s.reads(keys.NewReader(), message, "BAD_CERT")
-	s.reads(keys.NewReader(), resealed(message, func(b *v1.SealedBody) { b.KeyringId = nil }), "KEY_PENDING")
+	letter := resealed(message, func(b *v1.SealedBody) { b.KeyringId = nil })
+	s.reads(keys.NewReader(), letter, "KEY_PENDING")
+	remedy := ok(keys.NewReader().Open(s.ctx, letter)).Unreadable.Remedy
+	same(t, "the remedy in a room with keyrings", strings.HasPrefix(remedy, "the sender is older than 0.2"), true)
 }
 
 func TestLiesAboutTicketsAndMessages(t *testing.T) {

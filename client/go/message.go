@@ -39,6 +39,7 @@ type Message struct {
 
 	bus        *Bus
 	room       string
+	history    uint64
 	device     string
 	producer   []byte
 	body       []byte
@@ -89,7 +90,8 @@ func (m *Message) Room(ctx context.Context) (*Room, error) {
 	})
 }
 
-// Reply publishes an answer in the message's room and thread, with the headers of docs/guides/chat.md.
+// Reply publishes an answer in the message's room and thread, with the headers of docs/guides/chat.md. The
+// error is [ErrOutOfRange] if a restore of the cluster has lost the message.
 func (m *Message) Reply(ctx context.Context, body []byte, options ...PublishOption) (Ack, error) {
 	room, err := m.Room(ctx)
 	if err != nil {
@@ -100,6 +102,9 @@ func (m *Message) Reply(ctx context.Context, body []byte, options ...PublishOpti
 		references = append(references, WithHeader(threadHeader, thread))
 	}
 	if m.Sequence > 0 {
+		if err := m.checkKept(ctx); err != nil {
+			return Ack{}, err
+		}
 		references = append(references, WithHeader(replyToHeader, strconv.FormatUint(m.Sequence, 10)))
 	}
 	return room.Publish(ctx, body, append(references, options...)...)

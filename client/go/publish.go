@@ -120,15 +120,8 @@ func (r *Room) check(body []byte, o publishOptions) error {
 	invalid := func(problem string, values ...any) error {
 		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
 	}
-	headerBytes := 0
-	for _, header := range o.headers {
-		headerBytes += len(header.Name) + len(header.Value)
-		if !isText(header.Name, headerNameBytesMax) || strings.ContainsFunc(header.Name, unicode.IsControl) {
-			return invalid("header name %.80q: expected 1 to 128 bytes without control characters", header.Name)
-		}
-		if header.Value != "" && !isText(header.Value, headerValueBytesMax) {
-			return invalid("header %s has %d bytes, expected up to 4 KiB of UTF-8", header.Name, len(header.Value))
-		}
+	if err := checkHeaders("publish to "+r.Subject(), o.headers); err != nil {
+		return err
 	}
 
 	needsLevel := o.id != nil || o.ttl != 0
@@ -136,8 +129,6 @@ func (r *Room) check(body []byte, o publishOptions) error {
 	case len(body) > bodyBytesMax:
 		err := fault.Of(invalid("the body has %d bytes, which exceeds the 1 MiB limit", len(body)))
 		return fault.Advise(err, "store it with PutFile")
-	case len(o.headers) > headersMax || headerBytes > headersBytesMax:
-		return invalid("found %d headers with %d bytes, expected up to 64 with 16 KiB", len(o.headers), headerBytes)
 	case o.id != nil && !isText(o.id.Text, idBytesMax):
 		return invalid("the id has %d bytes, expected 1 to 1,024 bytes of UTF-8", len(o.id.Text))
 	case o.ttl != 0 && o.ttl < time.Millisecond:
@@ -146,6 +137,26 @@ func (r *Room) check(body []byte, o publishOptions) error {
 		return invalid("an ephemeral room takes neither an id nor a time to live")
 	case needsLevel && r.info.FeatureLevel < idsLevel:
 		return fault.New(fault.VersionSkew, "publish to %s: the nodes are too old for ID and TTL", r.Subject())
+	}
+	return nil
+}
+
+func checkHeaders(step string, headers []*v1.Header) error {
+	size := 0
+	for _, header := range headers {
+		size += len(header.Name) + len(header.Value)
+		if !isText(header.Name, headerNameBytesMax) || strings.ContainsFunc(header.Name, unicode.IsControl) {
+			const problem = "%s: header name %.80q: expected 1 to 128 bytes without control characters"
+			return fault.New(fault.Invalid, problem, step, header.Name)
+		}
+		if header.Value != "" && !isText(header.Value, headerValueBytesMax) {
+			const problem = "%s: header %s has %d bytes, expected up to 4 KiB of UTF-8"
+			return fault.New(fault.Invalid, problem, step, header.Name, len(header.Value))
+		}
+	}
+	if len(headers) > headersMax || size > headersBytesMax {
+		const problem = "%s: found %d headers with %d bytes, expected up to 64 with 16 KiB"
+		return fault.New(fault.Invalid, problem, step, len(headers), size)
 	}
 	return nil
 }

@@ -1,9 +1,12 @@
 package unibus
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"strings"
+	"sync/atomic"
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
@@ -20,6 +23,7 @@ type Room struct {
 	info       *v1.Room
 	protection e2e.Protection
 	publisher  *publish.Publisher
+	state      atomic.Pointer[State]
 
 	// opening guards line.
 	opening chan struct{}
@@ -61,17 +65,24 @@ type Member struct {
 
 // Members lists the room's members as the nodes report them, in order of their names.
 func (r *Room) Members(ctx context.Context) ([]Member, error) {
+	listed, err := r.listMembers(ctx)
 	var members []Member
+	for _, member := range listed {
+		role := strings.ToLower(strings.TrimPrefix(member.Role.String(), rolePrefix))
+		members = append(members, Member{member.User, Role(role)})
+	}
+	return members, err
+}
+
+func (r *Room) listMembers(ctx context.Context) ([]*v1.RoomMember, error) {
+	var members []*v1.RoomMember
 	request := &v1.ListMembersRequest{Room: names.ByID(r.id), PageSize: pageSize}
 	for {
 		page, err := v1.NewRoomServiceClient(r.bus.conn).ListMembers(ctx, request)
 		if err != nil {
 			return nil, err
 		}
-		for _, member := range page.Members {
-			role := strings.ToLower(strings.TrimPrefix(member.Role.String(), rolePrefix))
-			members = append(members, Member{member.User, Role(role)})
-		}
+		members = append(members, page.Members...)
 		if request.PageToken = page.NextPageToken; request.PageToken == "" {
 			return members, nil
 		}
@@ -86,8 +97,12 @@ func checkName(kind, name string) error {
 	return fault.New(fault.Invalid, problem, kind, name)
 }
 
-// AddMember adds a user, and gives them the keys of earlier messages if the room shares its history. A user whom this
-// device knows is added with the known key, so that a node cannot substitute another one.
+// AddMember adds a user, and gives them the encryption keys of the room's [State], and those of earlier messages if
+// the room shares its history. A user whom this device knows is added with the known key, so that a node cannot
+// substitute another one.
+//
+// A user who already is a member with this role is given those keys too, so repeating a failed call completes it.
+// The error is [ErrAlreadyExists] if the member has another role or another user key.
 func (r *Room) AddMember(ctx context.Context, user string, role Role) error {
 	if err := checkName("user", user); err != nil {
 		return err
@@ -99,7 +114,7 @@ func (r *Room) AddMember(ctx context.Context, user string, role Role) error {
 	if err != nil {
 		return err
 	}
-	err = r.change(ctx, &v1.RosterEvent{
+	err = r.ensureMember(ctx, &v1.RosterEvent{
 		Op:                    v1.RosterOp_ROSTER_OP_ADD,
 		SubjectUser:           user,
 		SubjectKeyFingerprint: fingerprint,
@@ -109,12 +124,44 @@ func (r *Room) AddMember(ctx context.Context, user string, role Role) error {
 		return err
 	}
 
-	if err := r.bus.keys.ShareHistory(ctx, r.id, user); err != nil {
+	incomplete := func(what string, err error) error {
 		failed := fault.Uncertain(err)
-		failed.Message = user + " was added, but was not given the room's history: " + failed.Message
-		return fault.Advise(failed, "run: unibusctl room member share "+r.Subject()+" "+user)
+		failed.Message = user + " was added, but was not given " + what + ": " + failed.Message
+		return fault.Advise(failed, "repeat the call")
+	}
+	if r.Encrypted() && r.info.Policy.Persist {
+		if _, err := r.bus.keys.ShareState(ctx, r.id); err != nil {
+			return incomplete("the keys of the room's state", err)
+		}
+	}
+	if err := r.bus.keys.ShareHistory(ctx, r.id, user); err != nil {
+		return incomplete("the room's history", err)
 	}
 	return nil
+}
+
+// ensureMember appends the event that adds a member, unless the roster has that member already.
+func (r *Room) ensureMember(ctx context.Context, e *v1.RosterEvent) error {
+	exists := r.change(ctx, e)
+	if !errors.Is(exists, fault.AlreadyExists) {
+		return exists
+	}
+
+	members, err := r.listMembers(ctx)
+	isWanted := func(member *v1.RoomMember) bool {
+		hasKey := bytes.Equal(member.KeyFingerprint, e.SubjectKeyFingerprint)
+		return member.User == e.SubjectUser && member.Role == e.Role && hasKey
+	}
+	switch {
+	case err != nil:
+		return err
+	case !slices.ContainsFunc(members, isWanted):
+		return exists
+	case r.protection == e2e.Plaintext:
+		return nil
+	}
+	// The room may have begun to share its history since this device read the roster.
+	return r.bus.keys.NoteChange(ctx, r.id, nil)
 }
 
 // RemoveMember removes a user, who can neither read nor publish from then on.

@@ -28,6 +28,7 @@ type ReadOption func(*readOptions)
 
 type readOptions struct {
 	start    *v1.StartFrom
+	after    string
 	untilEnd bool
 	onReady  func()
 }
@@ -40,7 +41,12 @@ var (
 // Earliest starts at the oldest stored message. The default is to start after the newest one.
 func Earliest() ReadOption { return func(o *readOptions) { o.start = earliest } }
 
-// FromSequence starts at a sequence.
+// AfterPosition starts behind the message with a saved [Message.Position], in the subscription of that message's
+// room. If a restore has lost the message, the first item is a [CutError]. With the empty string, the other options
+// set the start.
+func AfterPosition(position string) ReadOption { return func(o *readOptions) { o.after = position } }
+
+// FromSequence starts at a sequence. A restore gives sequences to other messages, so resume with [AfterPosition].
 func FromSequence(sequence uint64) ReadOption {
 	return func(o *readOptions) { o.start = &v1.StartFrom{From: &v1.StartFrom_Sequence{Sequence: sequence}} }
 }
@@ -103,13 +109,14 @@ type subscription struct {
 	reader *e2e.Reader
 	yield  func(*Message, error) bool
 
-	// next and subjects are indexed by room id. history is nil until a node has responded.
-	next       map[string]uint64
-	subjects   map[string]string
-	history    *uint64
-	isCaughtUp bool
-	recent     []ephemeralName
-	earlier    []ephemeralName
+	// next and subjects are indexed by room id. history is nil until a saved position or a node has set it.
+	next        map[string]uint64
+	subjects    map[string]string
+	history     *uint64
+	hasResponse bool
+	isCaughtUp  bool
+	recent      []ephemeralName
+	earlier     []ephemeralName
 
 	backoff transport.Backoff
 	heardAt time.Time
@@ -125,11 +132,18 @@ func (s *subscription) run(ctx context.Context) error {
 		return err
 	}
 	s.reader = s.bus.keys.NewReader()
-	if s.only != nil {
-		s.reader = s.only.newReader()
+	room := s.only
+	if room != nil {
+		s.reader = room.newReader()
 	} else if names.IsSubject(s.filter) {
 		// A single room is verified, or refused, before its first message.
-		if _, err := s.bus.Room(ctx, s.filter); err != nil {
+		var err error
+		if room, err = s.bus.Room(ctx, s.filter); err != nil {
+			return err
+		}
+	}
+	if s.after != "" {
+		if err := s.resume(room); err != nil {
 			return err
 		}
 	}
@@ -145,7 +159,7 @@ func (s *subscription) run(ctx context.Context) error {
 		case !s.backoff.Allows(err):
 			return err
 		case time.Since(s.heardAt) < s.bus.conn.Patience:
-		case s.history == nil || s.untilEnd:
+		case !s.hasResponse || s.untilEnd:
 			return err
 		default:
 			slog.Warn("unibus: a subscription is still waiting for the cluster", "filter", s.filter, "error", err)
@@ -155,6 +169,29 @@ func (s *subscription) run(ctx context.Context) error {
 			return err
 		}
 	}
+}
+
+// resume continues behind the saved position. room is nil if the filter has a wildcard.
+func (s *subscription) resume(room *Room) error {
+	after, err := parsePosition(s.after)
+	switch {
+	case err != nil:
+		return err
+	case room == nil:
+		err := fault.New(fault.Invalid, "subscribe to %s after a position: a position belongs to one room", s.filter)
+		return fault.Advise(err, "subscribe to that room, or use a consumer for many rooms")
+	case room.id != after.room:
+		const problem = "subscribe to %s after a position: the position is of another room, which may have been " +
+			"removed or lost in a restore"
+		return fault.Advise(fault.New(fault.RoomClosed, problem, s.filter), "to read this room, start at Earliest")
+	}
+
+	// If a restore loses the room, its successor is read from the beginning.
+	s.start = earliest
+	s.history = &after.history
+	s.next[room.id] = after.sequence + 1
+	s.subjects[room.id] = s.filter
+	return nil
 }
 
 // stream reads from one node.
@@ -218,6 +255,7 @@ func (s *subscription) ready() {
 }
 
 func (s *subscription) accept(ctx context.Context, response *v1.SubscribeResponse) error {
+	s.hasResponse = true
 	if restore := response.GetHeartbeat().GetRestore(); restore != nil {
 		return s.acceptRestore(restore)
 	}
@@ -276,6 +314,7 @@ func (s *subscription) acceptRestore(restore *v1.Restore) error {
 		delete(s.next, string(id))
 	}
 	for _, cut := range cuts {
+		s.ready()
 		if !s.yield(nil, cut) {
 			return errStopped
 		}
@@ -340,7 +379,11 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 		} else {
 			s.next[room] = delivery.Sequence + 1
 		}
-		if m != nil && !s.yield(m, nil) {
+		if m == nil {
+			continue
+		}
+		m.history = *s.history
+		if !s.yield(m, nil) {
 			return errStopped
 		}
 	}

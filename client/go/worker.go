@@ -6,8 +6,10 @@ import (
 	"errors"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"unibus/internal/e2e"
@@ -88,9 +90,16 @@ func (c *Consumer) Run(
 	o.onReady()
 
 	defer w.running.Wait()
+	awaitsRetry := false
 	for ctx.Err() == nil {
 		wasIdle := len(w.slots) == 0
-		count, err := w.round(ctx)
+		count, err := w.round(ctx, !o.untilEmpty || awaitsRetry)
+		isEmpty := o.untilEmpty && count == 0 && wasIdle && err == nil
+		awaitsRetry = false
+		if isEmpty {
+			awaitsRetry, err = w.hasWaitingJobs(ctx)
+		}
+
 		switch {
 		case ctx.Err() != nil:
 		case err != nil && (!fault.IsTransient(err) || o.untilEmpty):
@@ -98,7 +107,11 @@ func (c *Consumer) Run(
 		case err != nil:
 			slog.Warn("unibus: a worker is waiting for the cluster", "consumer", c.name, "error", err)
 			sleep(ctx, workerRetryPause)
-		case o.untilEmpty && count == 0 && wasIdle:
+		case awaitsRetry:
+			if deferred := w.deferred.Load(); deferred != nil {
+				return deferred.unreadable
+			}
+		case isEmpty:
 			return nil
 		case o.untilEmpty && count == 0:
 			sleep(ctx, workerRetryPause)
@@ -124,6 +137,40 @@ type worker struct {
 	// slots has an element for each job that the worker holds or is about to fetch.
 	slots   chan struct{}
 	running sync.WaitGroup
+	// deferred is the last job whose key was missing, until it can be read.
+	deferred atomic.Pointer[Message]
+}
+
+// hasWaitingJobs reports whether a job waits for another delivery in any room of the worker.
+func (w *worker) hasWaitingJobs(ctx context.Context) (bool, error) {
+	owner, name, isShared := strings.Cut(w.name, "/")
+	if !isShared {
+		name = owner
+		owner = w.bus.User()
+	}
+	waits := func(c *v1.Consumer) bool {
+		return c.User == owner && c.Name == name && c.Waiting > 0 && names.Matches(w.filter, c.Subject)
+	}
+	request := &v1.ListConsumersRequest{OfAllUsers: isShared}
+	if w.room != nil {
+		request.Room = names.ByID(w.room.id)
+	}
+
+	// One call covers all rooms, unless the user has more consumers than it lists.
+	listed, err := w.service.ListConsumers(ctx, request)
+	if isFound := slices.ContainsFunc(listed.GetConsumers(), waits); isFound || !listed.GetMore() {
+		return isFound, err
+	}
+	rooms, err := w.bus.Rooms(ctx, w.filter)
+	for _, room := range rooms {
+		request.Room = names.BySubject(room.Subject)
+		// Other errors mean that the room is gone, or is of a kind that has no consumers for this user.
+		listed, err := w.service.ListConsumers(ctx, request)
+		if err != nil && fault.IsTransient(err) || slices.ContainsFunc(listed.GetConsumers(), waits) {
+			return err == nil, err
+		}
+	}
+	return false, err
 }
 
 func (w *worker) create(ctx context.Context) (err error) {
@@ -173,9 +220,9 @@ func (w *worker) create(ctx context.Context) (err error) {
 }
 
 // round fetches once from each room that has work, and returns the number of jobs.
-func (w *worker) round(ctx context.Context) (int, error) {
+func (w *worker) round(ctx context.Context, mayWait bool) (int, error) {
 	waitMs := uint64(fetchWaitMs)
-	if w.untilEmpty {
+	if !mayWait {
 		waitMs = 0
 	}
 	if w.room != nil {
@@ -267,6 +314,7 @@ func (w *worker) fetch(ctx context.Context, room string, waitMs uint64) (int, er
 			held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, 0, "", deliveries[i:]...)
 			break
 		}
+		m.history = answer.GetHistory()
 		m.Deliveries = int(answer.Deliveries[i])
 		free--
 		w.running.Go(func() {
@@ -290,9 +338,13 @@ func (l lease) work(ctx context.Context, m *Message, job *v1.Delivery) {
 		if err.Code == fault.Corrupt {
 			l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, "unreadable: "+err.Refusal, job)
 		} else {
+			l.deferred.Store(m)
 			l.settle(ctx, v1.Settlement_OUTCOME_RELEASE, missingKeyDelayMs, "", job)
 		}
 		return
+	}
+	if deferred := l.deferred.Load(); deferred != nil && deferred.room == m.room && deferred.Sequence == m.Sequence {
+		l.deferred.CompareAndSwap(deferred, nil)
 	}
 
 	extending, stop := context.WithCancel(ctx)

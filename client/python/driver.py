@@ -6,6 +6,8 @@ import sys
 import time
 from base64 import b64decode, b64encode
 from collections import deque
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import unibus
@@ -14,6 +16,8 @@ Fields = dict[str, Any]
 
 # A line holds a body of up to 1 MiB in base64, and tests of the limit send more.
 LINE_BYTES_MAX = 16 << 20
+EPOCH = datetime.fromtimestamp(0, timezone.utc)
+MILLISECOND = timedelta(milliseconds=1)
 
 
 def write(request: Fields, **fields: object) -> None:
@@ -25,11 +29,44 @@ def seconds(request: Fields, name: str) -> Any:
 
 
 def describe(message: unibus.Message) -> Fields:
-    fields = {name: getattr(message, name) for name in ("subject", "sequence", "user", "headers")}
+    fields = {name: getattr(message, name) for name in ("subject", "sequence", "position", "user", "headers")}
     try:
         return fields | {"body": b64encode(message.body).decode()}
     except unibus.Error as error:
         return fields | {"unreadable": error.code}
+
+
+def describe_write(written: unibus.Written | unibus.Entry) -> Fields:
+    return {"revision": written.revision, "due_ms": written.due and (written.due - EPOCH) // MILLISECOND}
+
+
+def describe_entry(entry: unibus.Entry) -> Fields:
+    fields = describe_write(entry) | {"name": entry.name, "user": entry.user}
+    try:
+        return fields | {"value": b64encode(entry.value).decode()}
+    except unibus.Error as error:
+        return fields | {"unreadable": error.code}
+
+
+def describe_snapshot(snapshot: unibus.Snapshot) -> Fields:
+    return {"revision": snapshot.revision, "entries": [describe_entry(entry) for entry in snapshot.entries]}
+
+
+def conditions(request: Fields) -> Fields:
+    fence = request.get("fence")
+    return {"if_revision": request.get("if_revision"), "fence": fence and unibus.Fence(**fence)}
+
+
+async def follow(request: Fields, watch: unibus.Watch) -> None:
+    async with watch:
+        async for change in watch:
+            match change:
+                case unibus.Snapshot():
+                    write(request, item={"snapshot": describe_snapshot(change)})
+                case unibus.Entry():
+                    write(request, item={"put": describe_entry(change)})
+                case unibus.Removed(name, revision, user):
+                    write(request, item={"removed": {"name": name, "revision": revision, "user": user}})
 
 
 class Driver:
@@ -39,6 +76,8 @@ class Driver:
 
     def __init__(self) -> None:
         self.rooms: dict[str, unibus.Room] = {}
+        self.states: dict[str, unibus.State] = {}
+        self.questions: dict[str, unibus.Job] = {}
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.stops: dict[int, asyncio.Event] = {}
 
@@ -53,7 +92,7 @@ class Driver:
         try:
             write(request, ok=await getattr(self, f"do_{request['op']}")(request) or {})
         except unibus.Error as error:
-            names = ("code", "message", "retry", "happened", "remedy")
+            names = ("code", "message", "retry", "happened", "remedy", "revision")
             write(request, error={name: getattr(error, name) for name in names})
         except (asyncio.CancelledError, Exception) as error:  # noqa: BLE001
             code = "CANCELLED" if isinstance(error, asyncio.CancelledError) else type(error).__name__
@@ -68,6 +107,11 @@ class Driver:
             await self.do_room(request)
         return self.rooms[request["room"]]
 
+    async def state(self, request: Fields) -> unibus.State:
+        if request["room"] not in self.states:
+            self.states[request["room"]] = await (await self.room(request)).state()
+        return self.states[request["room"]]
+
     def keep(self, room: unibus.Room) -> Fields:
         self.rooms[room.subject] = room
         return {"subject": room.subject, "encrypted": room.encrypted}
@@ -75,6 +119,7 @@ class Driver:
     async def do_connect(self, request: Fields) -> Fields:
         self.bus = await unibus.connect(request.get("profile"), timeout=seconds(request, "timeout_ms"))
         self.rooms.clear()
+        self.states.clear()
         return {"user": self.bus.user}
 
     async def do_close(self, request: Fields) -> None:
@@ -116,6 +161,13 @@ class Driver:
         )
         return {"sequence": ack.sequence, "duplicate": ack.duplicate}
 
+    async def do_reply(self, request: Fields) -> Fields:
+        job = self.questions[request["to"]]
+        room = await self.room(request)
+        answer_id = f"answer-{job.sequence}-{job.time.timestamp()}"
+        ack = await room.publish(b64decode(request["body"]), reply_to=job, id=answer_id)
+        return {"sequence": ack.sequence, "duplicate": ack.duplicate}
+
     async def do_publish_many(self, request: Fields) -> Fields:
         room = await self.room(request)
         prefix = request["prefix"].encode()
@@ -135,7 +187,9 @@ class Driver:
 
     async def do_subscribe(self, request: Fields) -> Fields:
         count = 0
-        subscription = self.bus.messages(request["filter"], start=request["start"], until_end=request["until_end"])
+        subscription = self.bus.messages(
+            request["filter"], start=request["start"], after=request.get("position"), until_end=request["until_end"]
+        )
         async with subscription:
             write(request, item={"ready": True})
             while True:
@@ -148,11 +202,13 @@ class Driver:
                             await asyncio.sleep(seconds(request, "delay_ms"))
                     return {"count": count}
                 except unibus.Cut as cut:
-                    write(request, item={"cut": {"sequence": cut.sequence}})
+                    write(request, item={"cut": {"subject": cut.subject, "sequence": cut.sequence}})
 
     async def do_work(self, request: Fields) -> None:
         async def handle(job: unibus.Job) -> None:
             fields = {"subject": job.subject, "sequence": job.sequence, "deliveries": job.deliveries}
+            if job.body.startswith(b"ask"):
+                self.questions[job.body.decode()] = job
             write(request, item={"job": fields | {"body": b64encode(job.body).decode()}})
             await asyncio.sleep(seconds(request, "delay_ms") or 0)
             if job.body.startswith(b"raise"):
@@ -202,6 +258,64 @@ class Driver:
     async def do_get_file(self, request: Fields) -> Fields:
         file = await (await self.room(request)).get_file(request["sequence"], request["path"])
         return {"name": file.name, "size": file.size}
+
+    async def do_kv_get(self, request: Fields) -> Fields:
+        entry = await (await self.state(request)).get(request["key"])
+        return {"entry": entry and describe_entry(entry)}
+
+    async def do_kv_put(self, request: Fields) -> Fields:
+        state = await self.state(request)
+        ttl = seconds(request, "ttl_ms")
+        return describe_write(
+            await state.put(request["key"], b64decode(request["value"]), ttl=ttl, **conditions(request))
+        )
+
+    async def do_kv_delete(self, request: Fields) -> Fields:
+        return describe_write(await (await self.state(request)).delete(request["key"], **conditions(request)))
+
+    async def do_kv_list(self, request: Fields) -> Fields:
+        return describe_snapshot(await (await self.state(request)).list(request["prefix"]))
+
+    async def do_kv_watch(self, request: Fields) -> None:
+        await follow(request, (await self.state(request)).watch(request["prefix"], after=request.get("after")))
+
+    async def do_lock(self, request: Fields) -> None:
+        state = await self.state(request)
+        times = {"ttl": seconds(request, "ttl_ms"), "wait": seconds(request, "wait_ms")}
+        async with state.lock(request["name"], value=b64decode(request.get("value", "")), **times) as lock:
+            write(request, item={"held": {"token": lock.token}})
+            with suppress(asyncio.CancelledError):
+                await lock.wait_lost()
+
+    async def do_holder(self, request: Fields) -> Fields:
+        entry = await (await self.state(request)).holder(request["name"])
+        return {"entry": entry and describe_entry(entry)}
+
+    async def do_watch_locks(self, request: Fields) -> None:
+        await follow(request, (await self.state(request)).watch_locks(request["prefix"]))
+
+    async def do_break_lock(self, request: Fields) -> None:
+        await (await self.state(request)).break_lock(request["name"])
+
+    async def do_schedule(self, request: Fields) -> Fields:
+        written = await (await self.state(request)).schedule(
+            request["name"],
+            b64decode(request["body"]),
+            after=seconds(request, "after_ms"),
+            at=EPOCH + request["at_ms"] * MILLISECOND if "at_ms" in request else None,
+            every=seconds(request, "every_ms"),
+            cron=request.get("cron"),
+            zone=request.get("zone"),
+            headers=request.get("headers"),
+        )
+        return describe_write(written)
+
+    async def do_unschedule(self, request: Fields) -> Fields:
+        return describe_write(await (await self.state(request)).unschedule(request["name"]))
+
+    async def do_schedules(self, request: Fields) -> Fields:
+        schedules = await (await self.state(request)).schedules(request["prefix"])
+        return {"entries": [describe_entry(schedule) for schedule in schedules]}
 
 
 if __name__ == "__main__":

@@ -30,7 +30,8 @@ pub const TO: &str = "unibus-to";
 pub const UNVERIFIED: &str = "unibus-unverified";
 
 impl Message {
-    /// Makes the message a reply to another one of its room, in that message's thread.
+    /// Makes the message a reply to another one of its room, in that message's thread. The reply names a sequence, so
+    /// [check](crate::Unibus::check_kept) that no restore has lost the other message.
     pub fn replying_to(self, other: &Received) -> Self {
         self.in_thread_of(other).header(REPLY_TO, other.sequence.0.to_string())
     }

@@ -1,7 +1,7 @@
 //! The Rust SDK of unibus.
 //!
-//! [`Unibus`] is the way in: it has rooms and members, publishing, subscriptions, requests, services and files, and
-//! it encrypts and decrypts wherever a room needs that.
+//! [`Unibus`] is the way in: it has rooms and members, publishing, subscriptions, requests, services, files and
+//! [state], and it encrypts and decrypts wherever a room needs that.
 //!
 //! ```no_run
 //! # async fn tour() -> Result<(), unibus_client::Error> {
@@ -36,6 +36,7 @@ pub mod e2e;
 mod error;
 pub mod headers;
 mod raw;
+pub mod state;
 mod transport;
 
 pub use admin::backup::Backup;
@@ -45,8 +46,8 @@ pub use bus::worker::{
     DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
 };
 pub use bus::{
-    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,
-    Subscribe, Unibus,
+    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Position, Reader, Request, Service,
+    StoredFile, Subscribe, Unibus,
 };
 pub use credentials::profile_nodes::{ProfileNodes, learnt_path};
 pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice, Profiles};

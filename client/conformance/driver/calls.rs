@@ -15,17 +15,22 @@ use tokio::time::sleep;
 use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{ConsumerSettings, Room, RoomMember, RoomPolicy, RoomRole};
+use unibus_client::state::StateError;
 use unibus_client::{
     ConsumerUpdate, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Start, Unibus,
 };
 
 use crate::protocol::{Call, Output, Position, PublishMany, Role, Subscribe, Work, encode};
+use crate::state::States;
 
 /// The connection, and the rooms that requests have named.
 #[derive(Default)]
 pub struct Driver {
     bus: Mutex<Option<Unibus>>,
     rooms: Mutex<BTreeMap<String, KnownRoom>>,
+    states: States,
+    /// The jobs for `reply`, by their bodies.
+    questions: Arc<Mutex<BTreeMap<Vec<u8>, Job>>>,
 }
 
 /// Stands for the room object of the other SDKs. The Rust SDK names rooms by subject, and leaves it to its caller to
@@ -46,16 +51,23 @@ fn is_encrypted(room: &Room) -> bool {
 
 impl Driver {
     /// Returns the result of a call, or `None` if it was cancelled.
-    pub async fn run(&self, call: Call, output: Output, cancel: oneshot::Receiver<()>) -> Option<Result<Value, Error>> {
+    pub async fn run(
+        &self,
+        call: Call,
+        output: Output,
+        cancel: oneshot::Receiver<()>,
+    ) -> Option<Result<Value, StateError>> {
         let cancelled = cancel.map(drop);
-        match call {
+        let result = match call {
+            Call::State(call) => return Box::pin(self.states.run(self.bus(), call, output, cancelled)).await,
             Call::Work(work) => Some(Box::pin(self.work(work, output, cancelled)).await),
             Call::Serve { room, parallel } => Some(Box::pin(self.serve(&room, parallel, output, cancelled)).await),
             call => tokio::select! {
                 result = Box::pin(self.call(call, output)) => Some(result),
                 () = cancelled => None,
             },
-        }
+        };
+        Some(result?.map_err(StateError::from))
     }
 
     async fn call(&self, call: Call, output: Output) -> Result<Value, Error> {
@@ -64,6 +76,7 @@ impl Driver {
             Call::Connect { profile, timeout_ms } => self.connect(profile, timeout_ms).await?,
             Call::Close { timeout_ms } => {
                 self.bus.lock().take();
+                self.states.close().await;
                 bus?.close(Duration::from_millis(timeout_ms)).await.map(|()| json!({}))?
             }
 
@@ -87,7 +100,7 @@ impl Driver {
                     Role::Member => RoomRole::Member,
                     Role::Admin => RoomRole::Admin,
                 };
-                bus?.add_member(&room, &user, role).await?.history.map(|_| json!({}))?
+                bus?.ensure_member(&room, &user, role).await?.history.map(|_| json!({}))?
             }
             Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
@@ -100,6 +113,15 @@ impl Driver {
                     None => publisher.send(message).await,
                 };
                 let ack = sent.inspect_err(|error| self.discard_publisher(&room, error))?;
+                json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate })
+            }
+            Call::Reply { to, body } => {
+                let bus = bus?;
+                let job = self.questions.lock().get(to.as_bytes()).cloned().ok_or_else(|| invalid("no such job"))?;
+                bus.check_kept(job.position).await?;
+                let id = format!("answer-{}-{}", job.message.sequence, job.message.time_ms);
+                let publisher = Box::pin(bus.publisher(&job.message.subject)).await?;
+                let ack = publisher.send_with_id(id, Message::from(body.0).replying_to(&job.message)).await?;
                 json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate })
             }
             Call::PublishMany(many) => {
@@ -120,7 +142,9 @@ impl Driver {
                 json!({ "sequence": file.sequence.0, "size": file.size })
             }
             Call::GetFile { room, sequence, path } => get_file(&bus?, &room, sequence, Path::new(&path)).await?,
-            Call::Cancel { .. } | Call::Work(_) | Call::Serve { .. } => unreachable!("the callers handle these"),
+            Call::Cancel { .. } | Call::Work(_) | Call::Serve { .. } | Call::State(_) => {
+                unreachable!("the callers handle these")
+            }
         })
     }
 
@@ -201,7 +225,12 @@ impl Driver {
             .parallel(work.parallel)
             .job_timeout(Duration::from_millis(work.timeout_ms))
             .shutdown_on(stop)
-            .run(|job| handle(job, Duration::from_millis(work.delay_ms), output))
+            .run(|job| {
+                if job.message.body.starts_with(b"ask") {
+                    self.questions.lock().insert(job.message.body.to_vec(), job.clone());
+                }
+                handle(job, Duration::from_millis(work.delay_ms), output)
+            })
             .await?;
         Ok(json!({}))
     }
@@ -259,7 +288,10 @@ async fn subscribe(bus: &Unibus, fields: Subscribe, output: Output) -> Result<Va
         Position::Latest => Start::Latest,
         Position::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
     };
-    let subscribe = bus.subscribe(&fields.filter).start(start);
+    let mut subscribe = bus.subscribe(&fields.filter).start(start);
+    if let Some(position) = &fields.position {
+        subscribe = subscribe.after(position.parse()?);
+    }
     let mut messages = if fields.until_end { subscribe.until_end() } else { subscribe }.await?;
     output.item(json!({ "ready": true }));
 
@@ -270,14 +302,19 @@ async fn subscribe(bus: &Unibus, fields: Subscribe, output: Output) -> Result<Va
                 count += 1;
                 if !fields.quiet {
                     let unreadable = refusal.map(|refusal| Error::unreadable(&message, refusal));
-                    output.item(json!({ "message": describe_message(&message, unreadable) }));
+                    let mut described = describe_message(&message, unreadable);
+                    described["position"] = messages.last_position().map(|position| position.to_string()).into();
+                    output.item(json!({ "message": described }));
                 }
                 if fields.delay_ms > 0 {
                     sleep(Duration::from_millis(fields.delay_ms)).await;
                 }
             }
             Ok(_) => {}
-            Err(error) => output.item(json!({ "cut": { "sequence": error.cut().ok_or(error)?.0 } })),
+            Err(error) => {
+                let Some(cut) = error.cut() else { return Err(error) };
+                output.item(json!({ "cut": { "subject": error.cut_room(), "sequence": cut.0 } }));
+            }
         }
     }
     Ok(json!({ "count": count }))

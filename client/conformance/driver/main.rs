@@ -1,9 +1,10 @@
 //! The conformance driver of the Rust SDK. It translates between the protocol of `docs/internals/conformance.md` and
 //! the public API of `unibus-client`.
-#![allow(clippy::disallowed_methods, reason = "the driver runs against real nodes")]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the driver runs against real nodes")]
 
 mod calls;
 mod protocol;
+mod state;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

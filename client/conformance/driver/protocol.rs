@@ -7,6 +7,9 @@ use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use unibus_client::Error;
+use unibus_client::state::StateError;
+
+use crate::state::StateCall;
 
 /// A line of input.
 #[derive(Deserialize)]
@@ -20,24 +23,78 @@ pub struct Request {
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Call {
-    Connect { profile: Option<String>, timeout_ms: Option<u64> },
-    Close { timeout_ms: u64 },
-    Cancel { target: u64 },
-    Room { room: String },
-    EnsureRoom { room: String, encrypted: bool, stored: bool, signed: bool, share_history: bool },
-    ListRooms { filter: String },
-    RemoveRoom { room: String },
-    Members { room: String },
-    AddMember { room: String, user: String, role: Role },
-    RemoveMember { room: String, user: String },
-    Publish { room: String, body: Body, headers: Option<BTreeMap<String, String>>, message_id: Option<String> },
+    Connect {
+        profile: Option<String>,
+        timeout_ms: Option<u64>,
+    },
+    Close {
+        timeout_ms: u64,
+    },
+    Cancel {
+        target: u64,
+    },
+    Room {
+        room: String,
+    },
+    EnsureRoom {
+        room: String,
+        encrypted: bool,
+        stored: bool,
+        signed: bool,
+        share_history: bool,
+    },
+    ListRooms {
+        filter: String,
+    },
+    RemoveRoom {
+        room: String,
+    },
+    Members {
+        room: String,
+    },
+    AddMember {
+        room: String,
+        user: String,
+        role: Role,
+    },
+    RemoveMember {
+        room: String,
+        user: String,
+    },
+    Publish {
+        room: String,
+        body: Body,
+        headers: Option<BTreeMap<String, String>>,
+        message_id: Option<String>,
+    },
+    Reply {
+        to: String,
+        body: Body,
+    },
     PublishMany(PublishMany),
     Subscribe(Subscribe),
     Work(Work),
-    Serve { room: String, parallel: usize },
-    Request { room: String, body: Body, timeout_ms: u64 },
-    PutFile { room: String, name: String, path: String },
-    GetFile { room: String, sequence: u64, path: String },
+    Serve {
+        room: String,
+        parallel: usize,
+    },
+    Request {
+        room: String,
+        body: Body,
+        timeout_ms: u64,
+    },
+    PutFile {
+        room: String,
+        name: String,
+        path: String,
+    },
+    GetFile {
+        room: String,
+        sequence: u64,
+        path: String,
+    },
+    #[serde(untagged)]
+    State(StateCall),
 }
 
 /// The fields of `publish_many`.
@@ -55,6 +112,7 @@ pub struct PublishMany {
 pub struct Subscribe {
     pub filter: String,
     pub start: Position,
+    pub position: Option<String>,
     pub until_end: bool,
     #[serde(default)]
     pub delay_ms: u64,
@@ -120,12 +178,14 @@ impl Output {
     }
 
     /// Writes the last line.
-    pub fn end(self, result: Result<Value, Error>) {
+    pub fn end(self, result: Result<Value, StateError>) {
         match result {
             Ok(value) => self.write("ok", value),
-            Err(error) => {
+            Err(failure) => {
+                let error = Error::from(failure.clone());
                 let described = json!({
-                    "code": error.code.as_str(),
+                    "code": failure.name(),
+                    "revision": error.expected,
                     "message": error.message,
                     "retry": error.retry().as_str(),
                     "happened": error.happened().as_str(),

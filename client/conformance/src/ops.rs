@@ -1,5 +1,7 @@
 //! The requests that scenarios send, and the messages that they expect.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
@@ -141,7 +143,43 @@ pub fn request(room: &str, body: &str) -> Value {
     json!({ "op": "request", "room": room, "body": encode(body), "timeout_ms": 60_000 })
 }
 
+/// Returns the request `kv_put`.
+pub fn put(room: &str, key: &str, value: impl AsRef<[u8]>) -> Value {
+    json!({ "op": "kv_put", "room": room, "key": key, "value": encode(value) })
+}
+
+/// Returns the request `lock`, which waits without limit.
+pub fn lock(room: &str, name: &str) -> Value {
+    json!({ "op": "lock", "room": room, "name": name })
+}
+
+/// Returns the request `schedule` with the fields of its times.
+pub fn schedule(room: &str, name: &str, body: &str, times: Value) -> Value {
+    with(json!({ "op": "schedule", "room": room, "name": name, "body": encode(body) }), times)
+}
+
+/// Returns the time in milliseconds since the Unix epoch.
+pub fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
 impl Driver {
+    /// Makes a write of a key or a schedule, and returns its revision.
+    pub async fn revision(&self, request: Value) -> Checked<u64> {
+        Ok(self.call(request).await?["revision"].as_u64().ok_or("a write: found no revision")?)
+    }
+
+    /// Returns the entry of a key, or null.
+    pub async fn get(&self, room: &str, key: &str) -> Checked<Value> {
+        Ok(self.call(json!({ "op": "kv_get", "room": room, "key": key })).await?["entry"].take())
+    }
+
+    /// Returns the entries that `kv_list` or `schedules` lists.
+    pub async fn entries(&self, op: &str, room: &str, prefix: &str) -> Checked<Vec<Value>> {
+        let mut listed = self.call(json!({ "op": op, "room": room, "prefix": prefix })).await?;
+        Ok(serde_json::from_value(listed["entries"].take()).map_err(|why| format!("the entries of {op}: {why}"))?)
+    }
+
     /// Publishes a message and returns its sequence.
     pub async fn publish(&self, room: &str, body: impl AsRef<[u8]>) -> Checked<u64> {
         Ok(self.call(publish(room, body)).await?["sequence"].as_u64().ok_or("publish: found no sequence")?)

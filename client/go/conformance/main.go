@@ -19,9 +19,11 @@ import (
 type object = map[string]any
 
 type request struct {
+	stateRequest
+
 	ID, Target                                          int64
 	Op, Profile, Room, Filter, User, Prefix, Name, Path string
-	Consumer                                            string
+	Consumer, Position, To                              string
 	Role                                                unibus.Role
 	Encrypted, Stored, Signed, Quiet                    bool
 	Body                                                []byte
@@ -50,11 +52,16 @@ type driver struct {
 	out     *json.Encoder
 	bus     *unibus.Bus
 	rooms   map[string]*unibus.Room
+	states  map[*unibus.Room]*unibus.State
 	cancels map[int64]context.CancelFunc
+	// questions holds the jobs for "reply", by their bodies.
+	questions map[string]*unibus.Message
 }
 
 func main() {
 	d := &driver{out: json.NewEncoder(os.Stdout), rooms: map[string]*unibus.Room{}}
+	d.states = map[*unibus.Room]*unibus.State{}
+	d.questions = map[string]*unibus.Message{}
 	d.cancels = map[int64]context.CancelFunc{}
 	for in := json.NewDecoder(os.Stdin); ; {
 		var q request
@@ -93,7 +100,12 @@ func describe(err error) object {
 		e.Retry = unibus.RetryNever
 		e.Happened = unibus.HappenedNone
 	}
-	return object{"code": e.Code, "message": e.Message, "retry": e.Retry, "happened": e.Happened, "remedy": e.Remedy}
+	described := object{"code": e.Code, "message": e.Message, "retry": e.Retry, "happened": e.Happened}
+	described["remedy"] = e.Remedy
+	if e.Code == unibus.ErrConditionFailed {
+		described["revision"] = e.Revision
+	}
+	return described
 }
 
 func (d *driver) run(ctx context.Context, q request) (object, error) {
@@ -132,6 +144,8 @@ func (d *driver) run(ctx context.Context, q request) (object, error) {
 		return d.subscribe(ctx, bus, q)
 	case "work":
 		return object{}, d.work(ctx, bus, q)
+	case "reply":
+		return d.reply(ctx, q)
 	case "ensure_room":
 		room, err = bus.EnsureRoom(ctx, q.Room, roomOptions(q)...)
 	default:
@@ -226,7 +240,7 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 		file, err := room.GetFile(ctx, q.Sequence, q.Path)
 		return object{"name": file.Name, "size": file.Size}, err
 	}
-	return nil, fmt.Errorf("unknown op %q", q.Op)
+	return d.inState(ctx, room, q)
 }
 
 func publishMany(ctx context.Context, room *unibus.Room, q request) error {
@@ -261,6 +275,7 @@ func (d *driver) subscribe(ctx context.Context, bus *unibus.Bus, q request) (obj
 	} else if json.Unmarshal(q.Start, &sequence) == nil {
 		options = append(options, unibus.FromSequence(sequence))
 	}
+	options = append(options, unibus.AfterPosition(q.Position))
 	if q.UntilEnd {
 		options = append(options, unibus.UntilEnd())
 	}
@@ -268,7 +283,7 @@ func (d *driver) subscribe(ctx context.Context, bus *unibus.Bus, q request) (obj
 	count := 0
 	for m, err := range bus.Messages(ctx, q.Filter, options...) {
 		if cut, ok := errors.AsType[*unibus.CutError](err); ok {
-			d.write(q, "item", object{"cut": object{"sequence": cut.Sequence}})
+			d.write(q, "item", object{"cut": object{"subject": cut.Subject, "sequence": cut.Sequence}})
 			continue
 		} else if err != nil {
 			return nil, err
@@ -288,6 +303,7 @@ func describeMessage(m *unibus.Message) object {
 		headers[header.Name] = header.Value
 	}
 	described := object{"subject": m.Subject, "sequence": m.Sequence, "user": m.User, "headers": headers}
+	described["position"] = m.Position()
 	if body, err := m.Body(); err != nil {
 		described["unreadable"] = describe(err)["code"]
 	} else {
@@ -300,6 +316,9 @@ func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
 	handle := func(ctx context.Context, m *unibus.Message) error {
 		body, err := m.Body()
 		job := object{"subject": m.Subject, "sequence": m.Sequence, "deliveries": m.Deliveries, "body": text(body)}
+		if bytes.HasPrefix(body, []byte("ask")) {
+			d.locked(func() { d.questions[string(body)] = m })
+		}
 		d.write(q, "item", object{"job": job})
 		time.Sleep(q.Delay.duration())
 		switch {
@@ -318,6 +337,16 @@ func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
 		unibus.RetryPause(q.Retry.duration()),
 		unibus.DeliveriesMax(q.DeliveriesMax))
 	return consumer.Run(ctx, handle, unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration()))
+}
+
+func (d *driver) reply(ctx context.Context, q request) (object, error) {
+	var m *unibus.Message
+	d.locked(func() { m = d.questions[q.To] })
+	if m == nil {
+		return nil, errors.New("no such job")
+	}
+	ack, err := m.Reply(ctx, q.Body, unibus.ID(fmt.Sprintf("answer-%d-%d", m.Sequence, m.Time.UnixMilli())))
+	return object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}, err
 }
 
 func capitalise(_ context.Context, m *unibus.Message) ([]byte, error) {

@@ -37,7 +37,9 @@ type KeyringTerms struct {
 	// GetAudienceResponse.recovered_ms.
 	RecoveredMs uint64 `protobuf:"varint,6,opt,name=recovered_ms,json=recoveredMs,proto3" json:"recovered_ms,omitempty"`
 	// SHA-256 over the members' device lists and the readers' keys (32 bytes).
-	AudienceHash  []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
+	AudienceHash []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
+	// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
+	IsForState    bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -119,6 +121,13 @@ func (x *KeyringTerms) GetAudienceHash() []byte {
 		return x.AudienceHash
 	}
 	return nil
+}
+
+func (x *KeyringTerms) GetIsForState() bool {
+	if x != nil {
+		return x.IsForState
+	}
+	return false
 }
 
 // Payload of a Signed of type "keyring": signed by the writing device. The keyring's id is the payload's SHA-256.
@@ -1032,7 +1041,7 @@ var File_unibus_v1_keyring_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\n" +
-	"\x17unibus/v1/keyring.proto\x12\tunibus.v1\x1a\x16unibus/v1/device.proto\x1a\x14unibus/v1/keys.proto\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\x1a\x14unibus/v1/user.proto\"\xd7\x01\n" +
+	"\x17unibus/v1/keyring.proto\x12\tunibus.v1\x1a\x16unibus/v1/device.proto\x1a\x14unibus/v1/keys.proto\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\x1a\x14unibus/v1/user.proto\"\xf9\x01\n" +
 	"\fKeyringTerms\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +
@@ -1041,7 +1050,9 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\vroster_hash\x18\x05 \x01(\fR\n" +
 	"rosterHash\x12!\n" +
 	"\frecovered_ms\x18\x06 \x01(\x04R\vrecoveredMs\x12#\n" +
-	"\raudience_hash\x18\a \x01(\fR\faudienceHash\"N\n" +
+	"\raudience_hash\x18\a \x01(\fR\faudienceHash\x12 \n" +
+	"\fis_for_state\x18\b \x01(\bR\n" +
+	"isForState\"N\n" +
 	"\aKeyring\x12-\n" +
 	"\x05terms\x18\x01 \x01(\v2\x17.unibus.v1.KeyringTermsR\x05terms\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\fR\x05check\"e\n" +

@@ -5,6 +5,7 @@ import gc
 import io
 import os
 import pickle
+import time
 from datetime import datetime, timedelta, timezone
 
 import pytest
@@ -106,7 +107,53 @@ async def test_closing_ends_running_calls_and_refuses_later_ones(cluster, room):
     for call in (reading, found.publish(b""), bus.rooms()):
         with raises("INVALID", "connect again"):
             await call
-    await bus.close()
+    with raises("OUTCOME_UNKNOWN", "no answer after"):
+        await bus.close()
+
+
+@in_loop
+async def test_a_second_close_waits_for_the_first(cluster, plain):
+    async with unibus.connect() as bus:
+        found = await bus.room(plain.subject)
+        with cluster.stopped():
+            pending = await found.enqueue(b"in flight")
+            first = asyncio.create_task(bus.close(60))
+            await asyncio.sleep(0)
+            with raises("OUTCOME_UNKNOWN", "an earlier `close`"):
+                await bus.close(0.1)
+
+    assert pending.done()
+    await first
+    assert bodies(plain) == [b"in flight"]
+
+
+@in_loop
+async def test_a_second_close_does_not_succeed_after_a_cancelled_one(cluster, plain):
+    bus = await unibus.connect()
+    found = await bus.room(plain.subject)
+    with cluster.stopped():
+        (await found.enqueue(b"lost?")).cancel()
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(bus.close(), 0.1)
+    with raises("OUTCOME_UNKNOWN"):
+        await bus.close()
+
+
+@in_loop
+async def test_a_cancelled_upload_rewinds_its_source_after_the_running_read(plain):
+    class Slow(io.BytesIO):
+        def read(self, size):
+            loop.call_soon_threadsafe(upload.cancel)
+            time.sleep(0.2)
+            return super().read(size)
+
+    loop = asyncio.get_running_loop()
+    source = Slow(b"content")
+    async with unibus.connect() as bus:
+        upload = asyncio.create_task((await bus.room(plain.subject)).put_file(source, name="data"))
+        await asyncio.wait([upload])
+    await loop.shutdown_default_executor()
+    assert (upload.cancelled(), source.tell()) == (True, 0)
 
 
 @in_loop

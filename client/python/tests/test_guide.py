@@ -12,7 +12,8 @@ import pytest
 from support import BIN, CHECKOUT, TIMEOUT
 
 GUIDE = (CHECKOUT / "docs/guides/python.md").read_text()
-SESSIONS = dict(zip(["hello", "workers", "bot"], re.findall(r"```console\n(.*?)```", GUIDE, re.DOTALL), strict=True))
+NAMES = ["hello", "workers", "bot", "state"]
+SESSIONS = dict(zip(NAMES, re.findall(r"```console\n(.*?)```", GUIDE, re.DOTALL), strict=True))
 
 
 def test_the_guide_shows_each_example_whole():

@@ -6,6 +6,7 @@ import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import datetime, timedelta, timezone
 
 import pytest
@@ -14,7 +15,7 @@ from support import TIMEOUT, bodies, ctl, raises, wait_until
 import unibus
 
 
-@pytest.mark.parametrize("name", ["Bus", "Room", "Consumer", "Subscription"])
+@pytest.mark.parametrize("name", ["Bus", "Room", "Consumer", "Subscription", "State", "Watch", "Lock"])
 def test_both_apis_have_the_same_methods_and_defaults(name):
     def describe(module):
         methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
@@ -196,7 +197,96 @@ def test_a_failed_publish_that_nobody_asks_for_is_logged_and_raised_by_close(roo
             found.publish(bytes(2 << 20))
         found.enqueue(bytes(2 << 20))
         wait_until(lambda: "never retrieved" in caplog.text)
-    bus.close()
+    with raises("INVALID", "close: 1 of the enqueued"):
+        bus.close()
+
+
+def test_a_second_close_waits_for_the_first(cluster, plain):
+    bus = unibus.sync.connect()
+    found = bus.room(plain.subject)
+    with ThreadPoolExecutor() as threads:
+        with cluster.stopped():
+            pending = found.enqueue(b"in flight")
+            first = threads.submit(bus.close, TIMEOUT)
+            wait_until(lambda: bus._connection.engine.is_closed)
+            with raises("OUTCOME_UNKNOWN", "an earlier `close`"):
+                bus.close(0.1)
+        bus.close(TIMEOUT)
+        assert pending.done()
+        first.result()
+    assert bodies(plain) == [b"in flight"]
+
+
+@pytest.mark.parametrize("is_seekable", [True, False])
+def test_a_failed_upload_rewinds_its_source_or_forbids_a_retry(room, is_seekable):
+    class Closing(io.BytesIO):
+        def read(self, size):
+            piece = super().read(size)
+            if not piece:
+                own.close()
+            return piece
+
+        def seekable(self):
+            return is_seekable
+
+    own = unibus.sync.connect()
+    source = Closing(b"head content")
+    source.seek(len(b"head "))
+    with raises("OUTCOME_UNKNOWN") as raised:
+        own.room(room.subject).put_file(source, name="data")
+
+    assert raised.value.retry == ("same_id" if is_seekable else "never")
+    assert ("the source is consumed" in raised.value.message) == (not is_seekable)
+    if is_seekable:
+        stored = io.BytesIO()
+        room.get_file(room.put_file(source, name="data").sequence, stored)
+        assert stored.getvalue() == b"content"
+
+
+def test_a_download_that_fails_halfway_forbids_a_retry_with_the_same_file(plain):
+    class Closing(io.BytesIO):
+        def write(self, piece):
+            own.close()
+            return super().write(piece)
+
+    stored = plain.put_file(io.BytesIO(bytes(3 << 20)), name="data")
+    own = unibus.sync.connect()
+    with raises("INVALID", "the target holds unverified bytes"):
+        own.room(plain.subject).get_file(stored.sequence, Closing())
+
+
+def test_until_empty_waits_for_retries_and_raises_for_a_missing_key(bus):
+    deliveries = []
+
+    def handle(job):
+        deliveries.append(job.deliveries)
+        if job.deliveries == 1:
+            raise ValueError
+
+    room = bus.ensure_room("retry.jobs")
+    room.publish(b"job")
+    room.consumer("one").run(handle, until_empty=True)
+    bus.consumer("retry.>", "all").run(handle, until_empty=True)
+    assert deliveries == [1, 2, 1, 2]
+
+    room.add_member("bob")
+    with unibus.sync.connect("bob") as bob, raises("FORBIDDEN") as raised:
+        bob.consumer(room.subject, "w").run(handle, until_empty=True)
+    assert (raised.value.refusal, raised.value.retry) == ("KEY_PENDING", "after_repair")
+
+
+def test_a_worker_that_stops_in_an_outage_says_that_its_handler_has_run(cluster, plain):
+    stop = threading.Event()
+
+    def handle(job):
+        outage.enter_context(cluster.stopped())
+        stop.set()
+
+    plain.publish(b"job")
+    with unibus.sync.connect(timeout=3) as own, ExitStack() as outage:
+        with raises("OUTCOME_UNKNOWN", "the handlers of 1 of its jobs have run") as raised:
+            own.consumer(plain.subject, "w").run(handle, stop=stop)
+        assert raised.value.happened == "unknown"
 
 
 def test_a_file_arrives_whole_in_a_target_that_takes_a_part_at_a_time(room):

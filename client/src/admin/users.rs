@@ -41,16 +41,21 @@ impl<P: Platform> Client<P> {
 
     /// All users, by handle.
     pub async fn list_users(&self) -> Result<Vec<v1::User>, Error> {
-        let (mut users, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let request = v1::ListUsersRequest { page_size: PAGE_MAX, page_token };
-            let page = self.core.users_page(&self.core.target(Target::Any), request).await?;
-            users.extend(page.users);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(users);
-            }
+        let (mut users, mut token) = self.list_users_page(PAGE_MAX, "").await?;
+        while !token.is_empty() {
+            let (page, next) = self.list_users_page(PAGE_MAX, &token).await?;
+            users.extend(page);
+            token = next;
         }
+        Ok(users)
+    }
+
+    /// A page of the users, by handle, and the token of the next page. An empty token requests the first page, and is
+    /// returned with the last.
+    pub async fn list_users_page(&self, page_size: u32, page_token: &str) -> Result<(Vec<v1::User>, String), Error> {
+        let request = v1::ListUsersRequest { page_size, page_token: page_token.into() };
+        let page = self.core.users_page(&self.core.target(Target::Any), request).await?;
+        Ok((page.users, page.next_page_token))
     }
 
     /// Changes a user's role in the cluster. The answer names the places where the change does not hold yet.

@@ -10,9 +10,9 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 use unibus_proto::id::ProducerId;
 
 use super::Unibus;
-use crate::Error;
 use crate::e2e::AckFuture;
 use crate::transport::platform::timeout;
+use crate::{Ack, Error};
 
 /// Number of remembered answers below which resolved ones are not looked for.
 const PRUNE_AT_MIN: usize = 64;
@@ -22,6 +22,8 @@ const PRUNE_AT_MIN: usize = 64;
 pub(crate) struct Pending {
     /// Each running call of a publisher holds this for reading.
     calls: RwLock<()>,
+    /// Calls of `close` take turns, so that none passes over a failure that another has just taken.
+    closing: tokio::sync::Mutex<()>,
     answers: Mutex<LastAnswers>,
 }
 
@@ -31,7 +33,7 @@ struct LastAnswers {
     by_producer: BTreeMap<ProducerId, Shared<AckFuture>>,
     /// Number of answers at which the resolved ones are removed.
     prune_at: usize,
-    /// The first failure among the removed answers that no caller had seen.
+    /// The first failure that no caller had seen when its answer was removed or settled.
     unseen_failure: Option<Error>,
 }
 
@@ -55,13 +57,19 @@ impl Pending {
 
     /// Waits for the running calls and then for all answers. Fails with the first failure that no caller has seen.
     async fn settle(&self) -> Result<(), Error> {
+        let _turn = self.closing.lock().await;
         drop(self.calls.write().await);
         let unseen: Vec<_> = {
             let known = self.answers.lock();
             known.by_producer.values().filter(|answer| answer.peek().is_none()).cloned().collect()
         };
-        let failure = join_all(unseen).await.into_iter().find_map(Result::err);
-        self.answers.lock().unseen_failure.take().or(failure).map_or(Ok(()), Err)
+        let record = |answer: Result<Ack, Error>| {
+            if let Err(error) = answer {
+                self.answers.lock().unseen_failure.get_or_insert(error);
+            }
+        };
+        join_all(unseen.into_iter().map(|answer| answer.map(record))).await;
+        self.answers.lock().unseen_failure.clone().map_or(Ok(()), Err)
     }
 }
 
@@ -85,7 +93,8 @@ impl Unibus {
     /// the program ends. Clones of the bus stay usable.
     ///
     /// The error is `OUTCOME_UNKNOWN` if answers are still missing after `deadline`. The call also fails if the last
-    /// message of a publisher failed and the program has not awaited that answer.
+    /// message of a publisher failed and the program has not awaited that answer. Every later `close` reports that
+    /// failure too.
     ///
     /// Cancel safe: the messages stay in flight.
     ///
@@ -123,6 +132,19 @@ mod tests {
         let publishes = Pending::default();
         drop(publishes.track(producer(1), vec![pending().boxed()]));
         assert_eq!(publishes.settle().now_or_never(), None);
+    }
+
+    #[test]
+    fn every_close_reports_a_failure_that_an_earlier_one_has_seen() {
+        let publishes = Pending::default();
+        let (answer, answered) = futures::channel::oneshot::channel();
+        drop(publishes.track(producer(1), vec![ready(Err(Error::lost(1))).boxed()]));
+        drop(publishes.track(producer(2), vec![answered.map(|_| Err(Error::lost(2))).boxed()]));
+        assert_eq!(publishes.settle().now_or_never(), None);
+
+        answer.send(()).expect("the answer is remembered");
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
     }
 
     #[test]

@@ -2,10 +2,12 @@
 //! key. No file is in memory as a whole.
 
 use bytes::Bytes;
+use futures::future::{join, try_join};
 use futures::{Stream, stream};
 use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_proto::code::Outcome;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::Blob;
+use unibus_proto::v1::{Blob, Room};
 
 use super::{Entry, Unibus, invalid, room_id};
 use crate::{BlobReader, BlobWriter, Client, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
@@ -23,11 +25,44 @@ pub struct StoredFile {
     pub size: u64,
 }
 
-/// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish).
+/// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
+/// cluster is restored fails with `OUT_OF_ORDER`.
 pub struct FileWriter<'a> {
-    client: Client,
+    upload: Upload,
     publisher: &'a RoomPublisher,
     parts: BlobWriter,
+}
+
+/// The beginning of an upload. Parts that the cluster has acknowledged are safe only while its history stays the same.
+#[derive(Clone)]
+struct Upload {
+    client: Client,
+    name: String,
+    last_restore_ms: Option<u64>,
+}
+
+impl Upload {
+    /// Fails if the cluster was restored since the upload began.
+    async fn check_unrestored(&self) -> Result<(), Error> {
+        if self.client.last_restore_ms().await? == self.last_restore_ms {
+            return Ok(());
+        }
+        let message = format!(
+            "store the file {:?}: the cluster was restored during the upload, which loses the parts that its backup \
+             lacks; store the file again from its beginning",
+            self.name
+        );
+        Err(Error::new(ErrorCode::OutOfOrder, message))
+    }
+
+    /// Names the restore if that is why the nodes have refused a part.
+    async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        if result.as_ref().is_err_and(|error| matches!(error.code, ErrorCode::OutOfOrder | ErrorCode::UnknownProducer))
+        {
+            self.check_unrestored().await?;
+        }
+        result
+    }
 }
 
 /// Downloads a file piece by piece.
@@ -47,6 +82,9 @@ pub struct FileReader {
 
 impl Unibus {
     /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
+    ///
+    /// The call cannot rewind `content`. Once it has taken bytes, its error says so and has the [`retry`](Error::retry)
+    /// `Never`: repeat the call only with a source that is at its start again.
     ///
     /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The parts of an
     /// incomplete file stay in the room until retention deletes them.
@@ -69,13 +107,19 @@ impl Unibus {
         let mut writer = self.begin_file(&publisher, name).await?;
         let unread = |why| invalid(&format!("put {name} into {room}: read the content"), why);
         let mut buffer = vec![0; READ_BYTES];
-        loop {
-            match content.read(&mut buffer).await.map_err(unread)? {
-                0 => break,
-                read => writer.write(&buffer[..read]).await?,
+        let mut is_consumed = false;
+        let upload = async {
+            loop {
+                let read = content.read(&mut buffer).await.map_err(unread)?;
+                if read == 0 {
+                    return writer.finish().await;
+                }
+                is_consumed = true;
+                writer.write(&buffer[..read]).await?;
             }
-        }
-        let file = writer.finish().await?;
+        };
+        let stored = upload.await;
+        let file = stored.map_err(|error| if is_consumed { error.after_consuming_source() } else { error })?;
 
         // The file is stored even if this fails, and the nodes then forget the producer later.
         drop(publisher.release().await);
@@ -96,8 +140,10 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn begin_file<'a>(&self, publisher: &'a RoomPublisher, name: &str) -> Result<FileWriter<'a>, Error> {
-        let parts = self.client.write_blob(room_id(publisher.room())?, name).await?;
-        Ok(FileWriter { client: self.client.clone(), publisher, parts })
+        let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
+        let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
+        let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
+        Ok(FileWriter { upload, publisher, parts })
     }
 
     /// Begins to download the file that the message at `sequence` names. The error is `INVALID` if there is no file
@@ -158,10 +204,12 @@ impl FileWriter<'_> {
     /// # }
     /// ```
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.parts.write(bytes).await
+        let written = self.parts.write(bytes).await;
+        self.upload.explain(written).await
     }
 
-    /// Waits until all parts are stored, and publishes the message that names the file.
+    /// Waits until all parts are stored, and publishes the message that names the file. The error is `QUOTA_EXCEEDED`
+    /// if the room's retention cannot keep all parts together with that message.
     ///
     /// Not cancel safe: the file of a cancelled call may or may not be published.
     ///
@@ -173,8 +221,19 @@ impl FileWriter<'_> {
     /// ```
     pub async fn finish(self) -> Result<StoredFile, Error> {
         let publisher = self.publisher;
-        let blob = self.stored().await?;
-        let ack = publisher.send(Message::of_blob(&blob)).await?;
+        let upload = self.upload.clone();
+        let (blob, room) = self.stored().await?;
+        let sent = publisher.send(Message::of_blob(&blob)).await;
+        let ack = upload.explain(sent).await?;
+
+        // The message may have waited out a restore.
+        upload.check_unrestored().await.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?;
+
+        // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
+        if room.policy.is_some_and(|policy| policy.retention.is_some()) {
+            let floor = upload.client.room(room_id(&room)?).await.map_or(0, |room| room.floor);
+            check_kept(&blob, floor)?;
+        }
         Ok(StoredFile { sequence: ack.sequence, size: blob.size })
     }
 
@@ -191,25 +250,49 @@ impl FileWriter<'_> {
     /// # }
     /// ```
     pub async fn into_message(self) -> Result<Message, Error> {
-        Ok(Message::of_blob(&self.stored().await?))
+        Ok(Message::of_blob(&self.stored().await?.0))
     }
 
-    /// Waits until all parts are stored. Fails if the room's retention has deleted the first one meanwhile.
-    async fn stored(self) -> Result<Blob, Error> {
-        let blob = self.parts.finish().await?;
-        let room = self.client.room(room_id(self.publisher.room())?).await;
+    /// Waits until all parts are stored. Fails after a restore, and if the room's retention has deleted the first part
+    /// meanwhile or is certain to delete it when the file's message is stored.
+    async fn stored(self) -> Result<(Blob, Room), Error> {
+        let finished = self.parts.finish().await;
+        let blob = self.upload.explain(finished).await?;
+        let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
+        let (room, unrestored) = join(lookup, Box::pin(self.upload.check_unrestored())).await;
+        unrestored?;
+
         // A user who may only publish cannot look the room up.
-        let floor = room.map_or(0, |room| room.floor);
-        if blob.parts.first().is_some_and(|first| first.first_sequence < floor) {
-            let message = format!(
-                "store the file {:?}: the room's retention deleted its first parts before the last ones were stored; \
-                 raise the limit with `unibusctl room update`",
-                blob.name
-            );
-            return Err(Error::new(ErrorCode::QuotaExceeded, message));
-        }
-        Ok(blob)
+        let room = room.unwrap_or_default();
+        check_kept(&blob, floor_after_message(&room, &blob))?;
+        Ok((blob, room))
     }
+}
+
+/// Returns a lower bound of the room's floor once the message of a file is stored behind its parts.
+fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
+    let limits = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
+    let sequence = room.head + 1;
+    if limits.max_bytes > 0 && blob.size >= limits.max_bytes {
+        return sequence;
+    }
+    match limits.max_messages {
+        0 => room.floor,
+        count => room.floor.max((sequence + 1).saturating_sub(count)),
+    }
+}
+
+/// Fails if a file has a part below a room's floor.
+fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
+    if blob.parts.first().is_none_or(|first| first.first_sequence >= floor) {
+        return Ok(());
+    }
+    let message = format!(
+        "store the file {:?}: the room's retention cannot keep all its parts and its message, so nobody can fetch it; \
+         raise the limit with `unibusctl room update`",
+        blob.name
+    );
+    Err(Error::new(ErrorCode::QuotaExceeded, message))
 }
 
 impl FileReader {

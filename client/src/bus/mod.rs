@@ -3,6 +3,7 @@
 mod close;
 mod files;
 mod import;
+mod position;
 mod read;
 mod request;
 pub(crate) mod requester;
@@ -26,12 +27,14 @@ use unibus_proto::v1::{Room, RoomPolicy};
 
 pub use files::{FileReader, FileWriter, StoredFile};
 pub use import::Importer;
+pub use position::Position;
 pub use read::{Entry, Page, Reader};
 pub use rooms::AddedMember;
 pub use serve::{Request, Service};
 pub use subscribe::{Messages, Subscribe};
 
 use crate::e2e::{KeyStore, Sealer, Seals, Trust};
+use crate::state::RoomState;
 use crate::{
     Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, PublisherBuilder, RoomPublisher, TokioPlatform,
 };
@@ -242,6 +245,21 @@ impl Unibus {
     pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
         let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
         self.client.create_room(&subject(room)?, policy).await
+    }
+
+    /// Opens the keys, locks and schedules of a room. Keep the result for further calls.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let config = bus.state("team.config").await?;
+    /// config.put("DB_HOST", "db1.internal").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn state(&self, room: &str) -> Result<RoomState, Error> {
+        RoomState::open(self.keys(), &subject(room)?).await
     }
 
     /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.

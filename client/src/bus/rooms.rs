@@ -2,6 +2,7 @@
 
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
 
@@ -169,6 +170,34 @@ impl Unibus {
         };
         let history = Box::pin(sealer.share_history(&subject, &user)).await;
         Ok(AddedMember { sequence: Sequence(added.sequence), history })
+    }
+
+    /// Like [`add_member`](Self::add_member), but a user who already is a member with this role is no error, and is
+    /// given the history too. The error is `ALREADY_EXISTS` if the member has another role or another user key.
+    ///
+    /// Cancel safe: repeating a cancelled call completes it.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomRole;
+    ///
+    /// bus.ensure_member("team.chat", "bob", RoomRole::Member).await?.history?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ensure_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
+        let exists = match Box::pin(self.add_member(room, user, role)).await {
+            Err(error) if error.code == ErrorCode::AlreadyExists => error,
+            added => return added,
+        };
+
+        let fingerprint = sha256(&self.client.device_list(&handle(user)?).await?.user_key);
+        let is_wanted = |member: &RoomMember| {
+            member.user == user && member.role() == role && member.key_fingerprint == fingerprint[..]
+        };
+        let member = self.members(room).await?.into_iter().find(is_wanted).ok_or(exists)?;
+        let history = Box::pin(self.share_history(room, user)).await;
+        Ok(AddedMember { sequence: Sequence(member.since_sequence), history })
     }
 
     /// Gives a member the keys of earlier messages, as far as this device has them. Returns `None` if the room does

@@ -12,9 +12,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
-use super::{Unibus, filter_of, invalid, subject};
+use super::{Position, Unibus, filter_of, invalid, room_id, subject};
 use crate::e2e::{Opener, Refusal};
-use crate::{Error, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+use crate::{Error, ErrorCode, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
 
 impl Unibus {
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
@@ -36,6 +36,7 @@ impl Unibus {
             bus: self.clone(),
             filter: filter.into(),
             start: Start::Latest,
+            after: None,
             options: SubscribeOptions::default(),
         }
     }
@@ -83,6 +84,7 @@ pub struct Subscribe {
     bus: Unibus,
     filter: String,
     start: Start,
+    after: Option<Position>,
     options: SubscribeOptions,
 }
 
@@ -108,6 +110,22 @@ impl Subscribe {
         Self { start, ..self }
     }
 
+    /// Begins behind the message at a [saved position](Messages::last_position), whatever the start is. If a restore has
+    /// lost that message, the first item is an error with the [cut](Error::cut), and the subscription goes on from there.
+    ///
+    /// The filter must be the subject of the position's room. The error is `INVALID` for a wildcard, and `ROOM_CLOSED` if
+    /// the subject stands for another room.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, saved: String) -> Result<(), unibus_client::Error> {
+    /// let messages = bus.subscribe("team.chat").after(saved.parse()?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn after(self, position: Position) -> Self {
+        Self { after: Some(position), ..self }
+    }
+
     /// Replaces all options: a node, positions to resume from, a limit on waiting.
     ///
     /// See the example of [`Subscribe`].
@@ -126,10 +144,30 @@ impl Subscribe {
     async fn open(self) -> Result<Messages, Error> {
         let filter: SubjectFilter =
             self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
+        if let Some(position) = self.after {
+            self.check_room(&filter, position).await?;
+        }
         let opener = Opener::new(self.bus.keys());
         opener.expect(&filter).await?;
-        let subscription = self.bus.client.subscribe(&filter, self.start, self.options).await?;
+        // If a restore loses the room of the position, its successor is read from the beginning.
+        let start = if self.after.is_some() { Start::Earliest } else { self.start };
+        let subscription = self.bus.client.subscribe_after(&filter, start, self.options, self.after).await?;
         Ok(Messages::new(subscription, opener))
+    }
+
+    /// Fails unless the filter is the subject of the position's room.
+    async fn check_room(&self, filter: &SubjectFilter, position: Position) -> Result<(), Error> {
+        let step = format!("subscribe to {filter} after a position");
+        let why = "a position belongs to one room; subscribe to that room, or use a consumer for many rooms";
+        let subject = filter.as_subject().ok_or_else(|| invalid(&step, why))?;
+        if room_id(&self.bus.client.room(subject).await?)? == position.room_id {
+            return Ok(());
+        }
+        let message = format!(
+            "{step}: the position is of another room, which may have been removed or lost in a restore; to read this \
+             room, start at its earliest message"
+        );
+        Err(Error::new(ErrorCode::RoomClosed, message))
     }
 }
 
@@ -187,6 +225,9 @@ pub struct Messages {
     /// The cut of a restore, which follows the received items.
     cut: Option<Error>,
     has_ended: bool,
+    /// The history of the received and opened items. That of the subscription is ahead while a cut waits behind them.
+    item_history: u64,
+    last_position: Option<Position>,
 }
 
 impl Messages {
@@ -201,6 +242,8 @@ impl Messages {
             failed: None,
             cut: None,
             has_ended: false,
+            item_history: 0,
+            last_position: None,
         }
     }
 
@@ -294,6 +337,22 @@ impl Messages {
         first.or_else(|| subscription.positions().get(&room).copied())
     }
 
+    /// Returns the position of the message that was returned last, for [`Subscribe::after`]. Returns `None` before the
+    /// first message, and after one of a room that stores nothing.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
+    /// let message = messages.next().await.transpose()?;
+    /// if let Some(position) = messages.last_position() {
+    ///     std::fs::write("position", position.to_string())?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn last_position(&self) -> Option<Position> {
+        self.last_position
+    }
+
     /// The cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
     pub fn history(&self) -> Option<u64> {
         self.subscription.as_ref()?.history()
@@ -324,6 +383,9 @@ impl Messages {
         loop {
             ready!(self.poll_step(context));
             if let Some(opened) = self.opened.pop_front() {
+                if let (Item::Message(message), _) = &opened {
+                    self.last_position = (!message.ephemeral).then(|| Position::of(message, self.item_history));
+                }
                 return Poll::Ready(Next::Return(Some(Ok(opened))));
             }
             if let Some(error) = self.failed.take() {
@@ -393,7 +455,10 @@ impl Messages {
 
     fn note(&mut self, received: Option<Result<Item, Error>>) {
         match received {
-            Some(Ok(item)) => self.received.push(item),
+            Some(Ok(item)) => {
+                self.item_history = self.history().unwrap_or_default();
+                self.received.push(item);
+            }
             Some(Err(error)) if error.cut().is_some() => self.cut = Some(error),
             Some(Err(error)) => self.failed = Some(error),
             None => self.has_ended = true,

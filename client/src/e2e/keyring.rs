@@ -12,6 +12,8 @@ use ring::hkdf;
 use unibus_machine::{VerifiedKeyring, verify_keyring};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
+use unibus_proto::signed::sha256;
+use unibus_proto::state::Place;
 use unibus_proto::v1::{
     self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StoredKeyring, Wrap,
     WrappedSecret,
@@ -53,6 +55,7 @@ pub(super) struct Keyring {
     pub locked: Locked,
     pub secret: Secret,
     tickets: XChaCha20Poly1305,
+    entries: XChaCha20Poly1305,
 }
 
 fn derive(input: &[u8], info: &[&[u8]]) -> Secret {
@@ -65,6 +68,19 @@ fn derive(input: &[u8], info: &[&[u8]]) -> Secret {
 
 fn own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTerms) -> Secret {
     derive(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
+}
+
+/// The terms of a keyring that seals one schedule with one body. Only this device can compute their `audience_hash`, so
+/// nobody can test a guess of the body against it.
+pub(super) fn schedule_terms(identity: &Identity, of_state: &KeyringTerms, name: &str, body: &[u8]) -> KeyringTerms {
+    let key = derive(identity.device_key.as_bytes(), &[b"schedules"]);
+    let hash = derive(&key[..], &[&sha256(name.as_bytes()), &sha256(body), &of_state.encode_to_vec()]);
+    KeyringTerms { audience_hash: Bytes::copy_from_slice(&hash[..]), ..of_state.clone() }
+}
+
+/// The associated data of an entry's body.
+fn entry_data(place: Place<'_>) -> Vec<u8> {
+    [&[place.kind as u8], place.name.as_bytes()].concat()
 }
 
 fn check_of(secret: &Secret) -> [u8; 32] {
@@ -90,7 +106,8 @@ impl Locked {
     /// Joins the keyring with its secret; `None` if that is the secret of another one.
     pub fn unlock(self, secret: Secret) -> Option<Keyring> {
         let tickets = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"seal"])));
-        (check_of(&secret) == self.verified.check).then_some(Keyring { locked: self, secret, tickets })
+        let entries = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"state"])));
+        (check_of(&secret) == self.verified.check).then_some(Keyring { locked: self, secret, tickets, entries })
     }
 }
 
@@ -157,6 +174,20 @@ impl Keyring {
     /// Its terms.
     pub fn terms(&self) -> &KeyringTerms {
         &self.locked.verified.terms
+    }
+
+    /// Seals the body of a key, a lock or a schedule.
+    pub fn seal_entry(&self, place: Place<'_>, body: &[u8], nonce: [u8; NONCE_BYTES]) -> Bytes {
+        let payload = Payload { msg: body, aad: &entry_data(place) };
+        let sealed = self.entries.encrypt(&XNonce::from(nonce), payload).expect("a value is short");
+        [&nonce[..], &sealed].concat().into()
+    }
+
+    /// Opens the body of an entry. Every reader could seal one, so the caller must verify the entry's signature.
+    pub fn open_entry(&self, place: Place<'_>, sealed: &[u8]) -> Option<Bytes> {
+        let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES)?;
+        let payload = Payload { msg, aad: &entry_data(place) };
+        self.entries.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok().map(Bytes::from)
     }
 
     /// Seals the key of a session.

@@ -36,7 +36,9 @@ pub use rooms::{AckFuture, Opener, Seals};
 pub use saved_keys::SavedKeys;
 pub use sealer::{
     BackupStatus, GivenHistory, InvitationTerms, Joined, Opened, Restored, RestoredRoster, Sealer, SharedKeyrings,
+    SharedState,
 };
+pub(crate) use sealer::{Bases, EntrySeals, Rank};
 pub use store::KeyStore;
 pub use trust::{Acquaintance, ReplacedKey};
 pub use trust_file::Trust;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -10,7 +11,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
-use super::sealer::{Ahead, Purpose};
+use super::sealer::{Ahead, Opened, Purpose};
 use super::{Refusal, Sealer};
 use crate::raw::publish::Outgoing;
 use crate::raw::publish::unsealed::Series;
@@ -123,6 +124,8 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.
     plain: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
+    /// The messages come from the rooms of a wildcard filter.
+    has_many_rooms: AtomicBool,
     /// The next items that other cores are opening, with their number.
     begun: Option<(usize, Ahead)>,
 }
@@ -130,12 +133,13 @@ pub struct Opener<P: Platform = TokioPlatform> {
 impl<P: Platform> Opener<P> {
     /// Creates an opener. Nothing is sent yet.
     pub fn new(sealer: Sealer<P>) -> Self {
-        Self { sealer, plain: BTreeMap::new(), has_opened: false, begun: None }
+        Self { sealer, plain: BTreeMap::new(), has_opened: false, has_many_rooms: AtomicBool::new(false), begun: None }
     }
 
     /// Prepares to receive the keys of an encrypted room before its messages arrive. The keys of a wildcard filter's
     /// rooms arrive with their messages.
     pub async fn expect(&self, filter: &SubjectFilter) -> Result<(), Error> {
+        self.has_many_rooms.store(filter.as_subject().is_none(), Ordering::Relaxed);
         let ready = match filter.as_str().parse() {
             Ok(subject) => self.sealer.resolve(&subject).await.map(drop),
             Err(_) => self.sealer.expect(filter).await,
@@ -202,7 +206,7 @@ impl<P: Platform> Opener<P> {
         match item {
             Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
             Item::Message(message) => {
-                let opened = self.sealer.open(message).await?;
+                let opened = self.open_message(message).await?;
                 if opened.is_plain {
                     self.plain.insert(opened.message.room_id, opened.message.subject.clone());
                 } else {
@@ -219,6 +223,22 @@ impl<P: Platform> Opener<P> {
             }
             Item::CaughtUp => Ok((Item::CaughtUp, None)),
         }
+    }
+
+    /// Opens a message. A room that needs a key store which this program lacks must not end the reading of other rooms.
+    async fn open_message(&self, message: Received) -> Result<Opened, Error> {
+        if !self.has_many_rooms.load(Ordering::Relaxed) {
+            return self.sealer.open(message).await;
+        }
+        let error = match self.sealer.open(message.clone()).await {
+            Err(error) if error.situation == Situation::KeyStore => error,
+            opened => return opened,
+        };
+        if self.sealer.is_lasting().await? {
+            return Err(error);
+        }
+        tracing::warn!(%error, "the messages of a room cannot be decrypted");
+        Ok(Opened { message, refusal: Some(Refusal::KeyPending), is_plain: false })
     }
 
     /// Returns whether a message of an encrypted room was opened since the last [`finish`](Self::finish).

@@ -51,6 +51,10 @@ pub(super) struct Roster {
     tenures: BTreeMap<Handle, Vec<(u64, Standing)>>,
     /// The signed choices about guests, with their places.
     guests: Vec<(u64, bool)>,
+    /// The choices about sharing the history, with their places.
+    sharing: Vec<(u64, bool)>,
+    /// The place and the signed time of the event that last added each user.
+    joined: BTreeMap<String, (u64, u64)>,
     /// The fingerprint of the creator's user key.
     creator: [u8; 32],
     /// An admin has chosen keyrings at some time.
@@ -87,6 +91,8 @@ impl Roster {
             heights: BTreeMap::new(),
             tenures: BTreeMap::new(),
             guests: Vec::new(),
+            sharing: Vec::new(),
+            joined: BTreeMap::new(),
             creator: [0; 32],
             had_keyrings: false,
             node_knows_keyrings: false,
@@ -169,9 +175,13 @@ impl Roster {
 
     /// The fingerprint of a user's key if they were a member right after an event.
     pub fn member_after(&self, user: &Handle, event: &[u8; 32]) -> Option<[u8; 32]> {
+        self.standing_after(user, event).map(|(_, fingerprint)| fingerprint)
+    }
+
+    /// The role and user key of a user right after an event.
+    pub fn standing_after(&self, user: &Handle, event: &[u8; 32]) -> Standing {
         let height = self.heights.get(event)? + 1;
-        let tenure = *at(self.tenures.get(user)?, height)?;
-        tenure.map(|(_, fingerprint)| fingerprint)
+        *at(self.tenures.get(user)?, height)?
     }
 
     /// The height of the next event.
@@ -222,6 +232,10 @@ impl Roster {
             self.note(sequence, &event.subject_user);
             if matches!(event.op(), RosterOp::Create | RosterOp::Policy) {
                 self.guests.extend(event.guests.map(|guests| (sequence, guests)));
+                self.sharing.push((sequence, self.policy().share_history));
+            }
+            if event.op() == RosterOp::Add {
+                self.joined.insert(event.subject_user.clone(), (sequence, event.created_ms));
             }
             self.had_keyrings |= uses_keyrings(&self.row);
             if self.height == 0 {
@@ -301,6 +315,16 @@ impl Roster {
     /// Returns whether members may give others the keys of sessions that began after an event.
     pub fn shares(&self, event: &[u8; 32]) -> bool {
         self.shared.contains(event)
+    }
+
+    /// Returns whether new members are given the key of a message at `sequence`.
+    pub fn shares_at(&self, sequence: u64) -> bool {
+        self.policy().share_history && at(&self.sharing, sequence).is_some_and(|shares| *shares)
+    }
+
+    /// The place of the event that last added a user, and its time in milliseconds by its signer's clock.
+    pub fn joined(&self, user: &str) -> Option<(u64, u64)> {
+        self.joined.get(user).copied()
     }
 
     /// SHA-256 of the newest event.

@@ -77,7 +77,7 @@ impl Error {
 
     /// Returns whether the same call may succeed later or at another node.
     pub fn is_transient(&self) -> bool {
-        matches!(self.code.retry(), Retry::Safe | Retry::SameId)
+        matches!(self.code.retry(), Retry::Safe | Retry::SameId) && !self.has_consumed_source()
     }
 
     /// The error for a node that could not be reached; nothing was sent.

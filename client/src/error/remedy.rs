@@ -1,6 +1,7 @@
 //! Tells the caller of a failed call whether to retry, whether the call took effect, and how to repair the cause.
 
 use unibus_proto::code::{Outcome, Retry};
+use unibus_proto::position::Sequence;
 
 use crate::e2e::{Outlook, Refusal};
 use crate::{Error, ErrorCode, Received, Situation};
@@ -20,6 +21,12 @@ const REFUSALS: [Refusal; 11] = [
     Refusal::Rollback,
     Refusal::Stale,
 ];
+
+/// The end of the message of an upload that has failed after it took bytes from its source.
+const SOURCE_CONSUMED: &str = "; the source is consumed, so repeating the call with it would store a truncated file";
+
+/// The end of the message of a reply to a message that a restore has lost.
+const MESSAGE_LOST: &str = ", so that sequence may name another message now; nothing was published";
 
 /// Returns the end of the error message for an unreadable message.
 fn ending(refusal: Refusal) -> String {
@@ -61,10 +68,33 @@ impl Error {
         REFUSALS.into_iter().find(|&refusal| self.code == code_of(refusal) && self.message.ends_with(&ending(refusal)))
     }
 
+    /// Creates the error for a reply to a message at or behind the cut of a restore.
+    pub(crate) fn of_lost_message(sequence: Sequence, cut: Sequence) -> Self {
+        let message = format!(
+            "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
+             {cut} on{MESSAGE_LOST}"
+        );
+        Self::new(ErrorCode::OutOfRange, message)
+    }
+
+    fn is_of_lost_message(&self) -> bool {
+        self.message.ends_with(MESSAGE_LOST)
+    }
+
+    /// Adds that the call has taken bytes from a source that it cannot rewind.
+    pub(crate) fn after_consuming_source(self) -> Self {
+        Self { message: self.message + SOURCE_CONSUMED, ..self }
+    }
+
+    pub(super) fn has_consumed_source(&self) -> bool {
+        self.message.ends_with(SOURCE_CONSUMED)
+    }
+
     /// Returns whether and how the call may be repeated. Unlike [`ErrorCode::retry`], it takes all attempts of the
     /// call into account.
     pub fn retry(&self) -> Retry {
         match (self.outcome, self.code.outcome()) {
+            _ if self.has_consumed_source() || self.is_of_lost_message() => Retry::Never,
             // An earlier attempt may have taken effect.
             (Outcome::Unknown, Outcome::None) => Retry::SameId,
             // The call was never sent.
@@ -85,6 +115,8 @@ impl Error {
             return Some(remedy_of_refusal(refusal));
         }
         match (self.situation, self.retry()) {
+            _ if self.has_consumed_source() => Some("open the source again, and pass the new one"),
+            _ if self.is_of_lost_message() => Some("drop the answer, or publish it as a message that is no reply"),
             (Situation::WrongTime, _) => Some(
                 "set the clock of this machine; if the clock is correct, the nodes' certificates have expired, and an \
                  operator must renew them",
@@ -107,7 +139,12 @@ impl Error {
 
 fn remedy_of_refusal(refusal: Refusal) -> &'static str {
     match refusal {
-        Refusal::KeyPending => "read the message again after its sender has next published, or restore a key backup",
+        Refusal::KeyPending => {
+            "a message from before your membership stays unreadable unless the room shares its history and a member \
+             runs `unibusctl room member share ROOM USER`; a message from a client older than 0.2 or in a \
+             forward-secret room needs a lasting key store, so upgrade that sender or set UNIBUS_KEY_STORE to a \
+             directory that outlives the program; `unibusctl explain ROOM SEQUENCE` names the cause"
+        }
         Refusal::Withheld => "read the message on another device of this user, or restore a key backup",
         Refusal::Stale => "the message is lost; if this happens often, compare the clocks of both hosts",
         Refusal::Rollback => "revoke the sender's device, because its keys were copied or restored from a copy",
@@ -154,7 +191,6 @@ fn remedy_of_code(code: ErrorCode) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use unibus_proto::id::RoomId;
-    use unibus_proto::position::Sequence;
 
     use super::*;
 
@@ -182,6 +218,8 @@ mod tests {
         }
         let pending = unreadable(Refusal::KeyPending);
         assert_eq!((pending.code, pending.retry()), (ErrorCode::Forbidden, Retry::AfterRepair));
+        let remedy = pending.remedy().unwrap_or_default();
+        assert!(remedy.contains("room member share") && remedy.contains("UNIBUS_KEY_STORE"), "{remedy}");
         let forged = unreadable(Refusal::Forged);
         assert_eq!((forged.code, forged.retry()), (ErrorCode::Corrupt, Retry::Never));
         assert_eq!(Error::new(ErrorCode::Corrupt, "block 7 [FORGED]").refusal(), None);

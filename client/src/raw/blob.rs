@@ -146,7 +146,7 @@ impl BlobWriter {
     }
 
     /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
-    /// it.
+    /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
         let last = self.held.split();
         self.store(&last, true).await?;

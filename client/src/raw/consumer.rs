@@ -207,17 +207,30 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         name: &ConsumerName,
     ) -> Result<Vec<v1::DeadMessage>, Error> {
-        let room = Some(room.into().wire());
-        let mut request = v1::ListDeadRequest { room, name: self.consumer_name(name), from_sequence: 0 };
+        let room = room.into();
+        let mut from = Sequence(0);
         let mut all = Vec::new();
         loop {
-            let page = self.core.list_dead(&self.core.target(Target::Any), request.clone()).await?;
+            let page = self.dead_messages_page(room.clone(), name, from).await?;
             all.extend(page.messages);
-            if page.next_sequence <= request.from_sequence {
+            if page.next_sequence <= from.0 {
                 return Ok(all);
             }
-            request.from_sequence = page.next_sequence;
+            from = Sequence(page.next_sequence);
         }
+    }
+
+    /// At most 1,024 of the [dead messages](Self::dead_messages), from a sequence on. The answer's `next_sequence` begins
+    /// the next page, and is 0 with the last one.
+    pub async fn dead_messages_page(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        from: Sequence,
+    ) -> Result<v1::ListDeadResponse, Error> {
+        let room = Some(room.into().wire());
+        let request = v1::ListDeadRequest { room, name: self.consumer_name(name), from_sequence: from.0 };
+        self.core.list_dead(&self.core.target(Target::Any), request).await
     }
 
     /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns

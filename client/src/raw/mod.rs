@@ -12,4 +12,5 @@ pub(crate) mod publish;
 pub(crate) mod restore;
 pub(crate) mod rooms;
 pub(crate) mod rooms_consumer;
+pub(crate) mod state;
 pub(crate) mod subscribe;

@@ -3,18 +3,18 @@
 use std::fmt;
 
 use tokio::sync::mpsc;
+use tonic::{Code, Response};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
-use crate::transport::core::unary;
+use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomKey};
 
 unary!(read find_cut, RestoreServiceClient, find_cut, v1::FindCutRequest, v1::FindCutResponse);
-unary!(read list_restores, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
 unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
 /// The effect of a restore on an encrypted room that this device had used before.
@@ -56,12 +56,18 @@ impl Error {
         self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
     }
 
+    /// The room of a [cut](Self::cut): its subject, or its id if the subscription has delivered none of its entries.
+    pub fn cut_room(&self) -> Option<&str> {
+        self.cut()?;
+        Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
+    }
+
     /// True if this is the news of a cut in a room that still exists. Every room keeps its creation, at sequence 0.
     pub(crate) fn is_cut_of_kept_room(&self) -> bool {
         self.cut().is_some_and(|cut| cut.0 > 0)
     }
 
-    /// The error for which [`cut`](Self::cut) returns `sequence`.
+    /// The error for which [`cut`](Self::cut) returns `sequence`. Its message begins with `room NAME: `.
     pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
         Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
     }
@@ -111,11 +117,17 @@ impl<P: Platform> Client<P> {
     }
 
     async fn list_restores(&self) -> Result<v1::ListRestoresResponse, Error> {
-        match self.core.list_restores(&self.core.target(Target::Any), v1::ListRestoresRequest {}).await {
-            // Older nodes record no restores.
-            Err(error) if error.code == ErrorCode::VersionSkew => Ok(v1::ListRestoresResponse::default()),
-            listed => listed,
-        }
+        let attempt = |rpc: Rpc| -> CallFuture<v1::ListRestoresResponse> {
+            let request = rpc.request(v1::ListRestoresRequest {});
+            Box::pin(async move {
+                match RestoreServiceClient::new(rpc.channel).list_restores(request).await {
+                    // Older nodes record no restores. The oldest say so without details, which looks like a lost answer.
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
+                    listed => listed,
+                }
+            })
+        };
+        self.core.read(&self.core.target(Target::Any), attempt).await
     }
 
     fn is_signed(&self, notice: &v1::RestoreNotice) -> bool {

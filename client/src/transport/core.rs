@@ -16,6 +16,7 @@ use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
 
 use crate::bus::BusState;
 use crate::raw::publish::Lanes;
+use crate::raw::state::IdleWriters;
 use crate::transport::config::ClientConfig;
 use crate::transport::event::Events;
 use crate::transport::failover::{Deadline, Failover};
@@ -47,6 +48,7 @@ pub(crate) struct Core<P: Platform> {
     pub events: Events,
     pub cuts: Events<HistoryCut>,
     pub lanes: Lanes,
+    pub writers: IdleWriters,
     pub bus: BusState,
     /// The version of the caller's device list, with the time at which it was read.
     pub list_version: Mutex<Option<(Duration, u64)>>,
@@ -113,6 +115,7 @@ impl<P: Platform> Core<P> {
             events: Events::default(),
             cuts: Events::default(),
             lanes: Lanes::default(),
+            writers: IdleWriters::default(),
             bus: BusState::default(),
             list_version: Mutex::default(),
             nodes: Mutex::new(nodes),

@@ -42,6 +42,11 @@ pub trait Platform: Clone + Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
     /// Monotonic time since any fixed moment.
     fn now(&self) -> Duration;
+    /// Like [`now`](Self::now), but it also counts the time for which the machine was suspended. The holder of a lock
+    /// judges by it whether the lock may have expired.
+    fn now_with_suspensions(&self) -> Duration {
+        self.now()
+    }
     /// Wall-clock time, milliseconds since the Unix epoch.
     fn wall_ms(&self) -> u64;
     /// Fills `buffer` with random bytes, fit for ids and nonces.

@@ -23,6 +23,9 @@ use crate::{Error, ErrorCode, Platform};
 /// Time limit for connecting. A dead host does not answer a SYN, and the next node must still be tried within the
 /// promised 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for the TLS handshake. Pings begin only after it, so a connection that falls silent earlier would block
+/// all later calls to its node.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An idle connection that has stalled is closed within interval + timeout; calls notice silence sooner by themselves.
 /// The timeout lets a ping queue behind 1 MiB at 1 Mbit/s.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -92,10 +95,7 @@ impl TokioPlatform {
     pub async fn handshake(&self, address: &str) -> Result<(), Error> {
         let failed = |error: tonic::transport::Error| Error::unreachable(address, &cause(&error));
         let endpoint = self.endpoint(address).map_err(failed)?;
-        match tokio::time::timeout(KEEP_ALIVE_TIMEOUT, endpoint.connect()).await {
-            Ok(connected) => connected.map(drop).map_err(failed),
-            Err(_) => Err(Error::unreachable(address, &"the TLS handshake timed out")),
-        }
+        endpoint.connect().await.map(drop).map_err(failed)
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
@@ -111,7 +111,7 @@ impl TokioPlatform {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX);
         let Some(authority) = &self.inner.authority else { return Ok(endpoint) };
-        let tls = ClientTlsConfig::new().ca_certificate(authority.clone());
+        let tls = ClientTlsConfig::new().ca_certificate(authority.clone()).timeout(HANDSHAKE_TIMEOUT);
         match self.moved.as_deref() {
             Some((moved, former_host)) if moved == address => endpoint.tls_config(tls.domain_name(former_host)),
             _ => endpoint.tls_config(tls),
@@ -147,6 +147,11 @@ impl Platform for TokioPlatform {
         self.inner.started.elapsed()
     }
 
+    #[cfg(target_os = "linux")]
+    fn now_with_suspensions(&self) -> Duration {
+        Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default()
+    }
+
     fn wall_ms(&self) -> u64 {
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
     }
@@ -174,4 +179,18 @@ fn refuse(why: String) -> Channel {
         async move { Err::<hyper_util::rt::TokioIo<tokio::net::TcpStream>, _>(std::io::Error::other(why)) }
     });
     Endpoint::from_static("http://invalid.invalid").connect_with_connector_lazy(connector)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_is_silent_during_its_handshake_is_given_up() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let ended = tokio::time::timeout(6 * HANDSHAKE_TIMEOUT, TokioPlatform::new("").handshake(&address)).await;
+        let error = ended.expect("it ends by itself").unwrap_err();
+        assert!(error.message.contains("handshake timeout"), "{error}");
+    }
 }

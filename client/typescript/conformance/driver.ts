@@ -4,27 +4,25 @@ import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
 import { type Bus, connect, DeadLetter, type Job, type Message, type Pending, type Role, type Room } from "unibus";
-import { type Start, UnibusError } from "unibus";
+import { type Start, type State, UnibusError } from "unibus";
+
+import { isOnState, performOnState, type StateRequest } from "./state.js";
 
 /** The fields of all requests. Each operation reads only its own. */
-interface Request {
+interface Request extends StateRequest {
   id: number;
-  op: string;
   ack_wait_ms: number;
-  body: string;
   consumer: string;
   count: number;
   delay_ms?: number;
   deliveries_max: number;
   encrypted: boolean;
   filter: string;
-  headers?: Record<string, string>;
   in_flight: number;
   message_id?: string;
-  name: string;
   parallel: number;
   path: string;
-  prefix: string;
+  position?: string;
   profile?: string;
   quiet?: boolean;
   retry_ms: number;
@@ -38,6 +36,7 @@ interface Request {
   stored: boolean;
   target: number;
   timeout_ms?: number;
+  to: string;
   until_end: boolean;
   user: string;
 }
@@ -46,6 +45,8 @@ type Emit = (item: object) => void;
 
 const running = new Map<number, AbortController>();
 const rooms = new Map<string, Room>();
+const states = new Map<string, State>();
+const questions = new Map<string, Job>();
 let connected: Bus | undefined;
 
 function bus(): Bus {
@@ -65,9 +66,9 @@ function describeRoom({ subject, encrypted }: Room): object {
 }
 
 function describeMessage(message: Message): object {
-  const { subject, sequence, user, headers, error } = message;
+  const { subject, sequence, position, user, headers, error } = message;
   const content = error ? { unreadable: error.code } : { body: message.body.toString("base64") };
-  return { subject, sequence, user, headers, ...content };
+  return { subject, sequence, position, user, headers, ...content };
 }
 
 function describeError(error: unknown): object {
@@ -76,8 +77,8 @@ function describeError(error: unknown): object {
     const code = error instanceof Error && "syscall" in error ? "INVALID" : "INTERNAL";
     return { code, message: String(error), retry: "never", happened: "none", remedy: null };
   }
-  const { code, message, retry, happened, remedy = null } = error;
-  return { code, message, retry, happened, remedy };
+  const { code, message, retry, happened, remedy = null, revision } = error;
+  return { code, message, retry, happened, remedy, revision };
 }
 
 async function publishMany(room: Room, request: Request, signal: AbortSignal): Promise<object> {
@@ -98,8 +99,9 @@ async function publishMany(room: Room, request: Request, signal: AbortSignal): P
 async function subscribe(request: Request, signal: AbortSignal, emit: Emit): Promise<object> {
   await using messages = bus().messages(request.filter, {
     start: request.start,
+    after: request.position,
     untilEnd: request.until_end,
-    onCut: ({ sequence }) => emit({ cut: { sequence } }),
+    onCut: ({ subject, sequence }) => emit({ cut: { subject, sequence } }),
     signal,
   });
   await messages.ready();
@@ -121,6 +123,9 @@ async function subscribe(request: Request, signal: AbortSignal, emit: Emit): Pro
 function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> {
   const handle = async (job: Job): Promise<void> => {
     const { subject, sequence, deliveries, text } = job;
+    if (text.startsWith("ask")) {
+      questions.set(text, job);
+    }
     emit({ job: { subject, sequence, deliveries, body: job.body.toString("base64") } });
     if (request.delay_ms) {
       await setTimeout(request.delay_ms, undefined, { signal: job.signal });
@@ -140,6 +145,16 @@ function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> 
   return consumer.run(handle, { parallel: request.parallel, timeout: request.timeout_ms, signal });
 }
 
+async function reply(request: Request, signal: AbortSignal): Promise<object> {
+  const job = questions.get(request.to);
+  if (job === undefined) {
+    throw new Error("no such job");
+  }
+  const id = `answer-${job.sequence}-${job.time.getTime()}`;
+  const { sequence, duplicate } = await job.reply(Buffer.from(request.body, "base64"), { id, signal });
+  return { sequence, duplicate };
+}
+
 function shout({ body, text }: Job): Uint8Array {
   if (text.startsWith("raise")) {
     throw new Error(`cannot answer ${text}`);
@@ -148,6 +163,11 @@ function shout({ body, text }: Job): Uint8Array {
 }
 
 async function performInRoom(room: Room, request: Request, signal: AbortSignal, emit: Emit): Promise<unknown> {
+  if (isOnState(request)) {
+    const state = states.get(room.subject) ?? (await room.state({ signal }));
+    states.set(room.subject, state);
+    return performOnState(state, request, signal, emit);
+  }
   switch (request.op) {
     case "remove_room":
       return room.remove({ signal });
@@ -184,6 +204,7 @@ async function perform(request: Request, signal: AbortSignal, emit: Emit): Promi
     case "connect":
       connected = await connect(request.profile, { timeout: request.timeout_ms, signal });
       rooms.clear();
+      states.clear();
       return { user: connected.user };
     case "close":
       return bus().close({ timeout: request.timeout_ms, signal });
@@ -201,6 +222,8 @@ async function perform(request: Request, signal: AbortSignal, emit: Emit): Promi
       return { subjects: (await bus().rooms(request.filter, { signal })).map((room) => room.subject) };
     case "subscribe":
       return subscribe(request, signal, emit);
+    case "reply":
+      return reply(request, signal);
     case "work":
       return work(request, signal, emit);
     default: {

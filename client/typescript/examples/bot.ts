@@ -8,7 +8,8 @@ await bus.consumer("chat.>", "shouter").run(
   async (message) => {
     // Ignoring replies keeps the bot from answering itself or another bot.
     if (message.headers["unibus-reply-to"] === undefined) {
-      await message.reply(message.text.toUpperCase(), { id: `${bus.user}-answer-${message.sequence}` });
+      const id = `answer-${message.sequence}-${message.time.getTime()}`;
+      await message.reply(message.text.toUpperCase(), { id });
     }
   },
   { signal: stop.signal },

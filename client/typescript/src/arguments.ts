@@ -85,12 +85,12 @@ export function checkSignal(signal: unknown): void {
   }
 }
 
-export function bytes(body: unknown): Uint8Array {
+export function bytes(body: unknown, name = "body"): Uint8Array {
   if (typeof body === "string") {
     return Buffer.from(body);
   }
   if (!isUint8Array(body)) {
-    throw wrong("body", "a string or a Uint8Array", body);
+    throw wrong(name, "a string or a Uint8Array", body);
   }
   return body;
 }

@@ -110,15 +110,16 @@ export class Bus implements AsyncDisposable {
   }
 
   /**
-   * Stops workers and services gracefully, waits for the publishes in flight, and disconnects. Other calls that are
-   * still running then fail. It throws if a publish has no answer in time, or if an enqueued message has failed and
-   * the program has not asked for its answer. The bus is closed even then, and a second call waits for the first.
+   * Stops workers and services gracefully, waits for the publishes in flight, releases the locks, and disconnects.
+   * Other calls that are still running then fail. It throws if a publish has no answer in time, or if an enqueued
+   * message has failed and the program has not asked for its answer. The bus is closed even then. A second call waits
+   * for the same result.
    */
   async close(options: CloseOptions = {}): Promise<void> {
     const { timeout, signal } = known(options, "timeout", "signal");
     checkSignal(signal);
     if (this.#closing !== undefined) {
-      return this.#closing.catch(nothing);
+      return abortable(this.#closing, signal, () => cancelled("close", "unknown", signal?.reason));
     }
     const wait = timeout === 0 ? 0 : milliseconds("timeout", timeout);
     this.#closing = this.#close(wait ?? CLOSE_TIMEOUT_MS, signal);

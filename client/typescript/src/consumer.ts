@@ -21,7 +21,10 @@ export interface ConsumerOptions {
 }
 
 export interface RunOptions extends HandlerOptions {
-  /** Ends when the consumer has no job left. */
+  /**
+   * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs, and
+   * throws if a job that cannot be decrypted is left.
+   */
   untilEmpty?: boolean | undefined;
 }
 

@@ -12,6 +12,7 @@ export interface Failure {
   happened: Happened;
   remedy?: string | null | undefined;
   refusal?: string | null | undefined;
+  revision?: number | undefined;
 }
 
 /** The error of a call. A cancelled call has the code `CANCELLED` and the name `AbortError`. */
@@ -22,8 +23,10 @@ export class UnibusError extends Error {
   readonly happened: Happened;
   /** Advice for a person, if there is any beyond the message. */
   readonly remedy: string | undefined;
-  /** The reason why a message cannot be read, such as `WITHHELD`. Other errors have none. */
+  /** The reason why a message or a value cannot be read, such as `WITHHELD`. Other errors have none. */
   readonly refusal: string | undefined;
+  /** For `CONDITION_FAILED`: the entry's current revision, or 0 if it is absent. */
+  readonly revision?: number | undefined;
 
   constructor(failure: Failure, options?: ErrorOptions) {
     super(failure.message, options);
@@ -33,6 +36,7 @@ export class UnibusError extends Error {
     this.happened = failure.happened;
     this.remedy = failure.remedy ?? undefined;
     this.refusal = failure.refusal ?? undefined;
+    this.revision = failure.revision;
   }
 }
 

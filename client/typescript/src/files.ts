@@ -10,7 +10,7 @@ import { isUint8Array } from "node:util/types";
 import { type Abortable, bytes, integer, known, text, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
-import { invalid } from "./errors.js";
+import { invalid, UnibusError } from "./errors.js";
 import { Items } from "./items.js";
 import type { FileInfo } from "./message.js";
 import type { Destination } from "./publishing.js";
@@ -42,6 +42,15 @@ async function* piecesOf(source: FileSource): AsyncGenerator<Uint8Array, undefin
   }
 }
 
+/** Returns the error of an upload that has ended its stream, which cannot be read again. */
+function consumed(cause: UnibusError): UnibusError {
+  const { code, happened } = cause;
+  const problem = "the source is consumed, so repeating the call with it would store a truncated file";
+  const remedy = "open the source again, and pass the new one";
+  const failure = { code, message: `${cause.message}; ${problem}`, retry: "never", happened, remedy } as const;
+  return new UnibusError(failure, { cause: cause.cause });
+}
+
 /** @internal */
 export async function putFile(
   engine: Engine,
@@ -56,8 +65,14 @@ export async function putFile(
   }
   const name = text("name", options.name ?? (isPath ? basename(source) : undefined));
 
+  // A stream that has ended would be stored as an empty file.
+  if (source instanceof Readable && source.readableEnded) {
+    throw invalid(`put ${name} into ${to.room}: the stream has ended already`, "open the source again");
+  }
+
   // One piece is read ahead, which also listens for the errors of a stream from the start.
-  const pieces = piecesOf(source);
+  // Bytes are copied, so that the program may reuse its buffer as it may after `publish`.
+  const pieces = piecesOf(isUint8Array(source) ? Buffer.from(source) : source);
   let ahead: Promise<IteratorResult<Uint8Array, undefined>>;
   const fail = (error: unknown): void => {
     call.fail(error);
@@ -83,6 +98,8 @@ export async function putFile(
 
   try {
     return await call.result;
+  } catch (error) {
+    throw error instanceof UnibusError && !isPath && !isUint8Array(source) ? consumed(error) : error;
   } finally {
     // A stalled source would never answer, so its end is not awaited.
     pieces.return(undefined).catch(nothing);

@@ -17,6 +17,7 @@ export interface Described {
   subject: string;
   room_id: string;
   sequence: number;
+  position?: string;
   time_ms: number;
   user: string;
   encrypted: boolean;
@@ -32,7 +33,7 @@ export type Respond = (message: Described, body: Body, options: PublishOptions) 
 export function responder(engine: Engine): Respond {
   return (message, body, options) => {
     const to = { room: message.subject, room_id: message.room_id, encrypted: message.encrypted };
-    return new Publisher(engine, to).send(body, options, options.signal);
+    return new Publisher(engine, to).send(body, options, options.signal, message.position);
   };
 }
 
@@ -40,6 +41,8 @@ export function responder(engine: Engine): Respond {
 export class Message {
   readonly subject: string;
   readonly sequence: number;
+  /** The text to save for the option `after`. Only the stored messages of subscriptions and workers have one. */
+  readonly position: string | undefined;
   readonly time: Date;
   /** The user who published the message. */
   readonly user: string;
@@ -57,6 +60,7 @@ export class Message {
   constructor(described: Described, body: Buffer, respond: Respond) {
     this.subject = described.subject;
     this.sequence = described.sequence;
+    this.position = described.position;
     this.time = new Date(described.time_ms);
     this.user = described.user;
     this.file = described.file;
@@ -96,7 +100,7 @@ export class Message {
     return this.#described.headers;
   }
 
-  /** Publishes an answer in the room and the thread of this message. */
+  /** Publishes an answer in the room and the thread of this message. Throws `OUT_OF_RANGE` if a restore lost it. */
   async reply(body: Body, options: PublishOptions = {}): Promise<Ack> {
     const headers = headerPairs(checkPublish(options).headers);
     const thread = this.rawHeaders.find(([name]) => name === THREAD)?.[1];

@@ -63,15 +63,17 @@ export class Publisher {
   }
 
   /** Hands a message to the library before it returns, so that messages keep the order of the calls. */
-  send(body: Body, { id, headers, ttl }: PublishOptions, signal: AbortSignal | undefined): Promise<Ack> {
+  send(body: Body, options: PublishOptions, signal: AbortSignal | undefined, replyTo?: string): Promise<Ack> {
+    const { id, headers, ttl } = options;
     let request: string | object = this.#plain;
-    if (id !== undefined || headers !== undefined || ttl !== undefined) {
+    if (id !== undefined || headers !== undefined || ttl !== undefined || replyTo !== undefined) {
       request = {
         op: "publish",
         to: this.#to,
         id: id === undefined ? id : text("id", id),
         headers: headerPairs(headers),
         ttl_ms: milliseconds("ttl", ttl),
+        reply_to: replyTo,
       };
     }
     const plan = { step: this.step, request, body: bytes(body), happened: "unknown", signal, result: toAck } as const;

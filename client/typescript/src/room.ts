@@ -10,6 +10,7 @@ import { type Duty, type HandlerOptions, runHandlers } from "./handlers.js";
 import { type Described, type FileInfo, type Job, Reply, type Respond, responder } from "./message.js";
 import { type Ack, type Backlog, checkPublish, type Destination, type Pending, Publisher } from "./publishing.js";
 import type { PublishOptions } from "./publishing.js";
+import { State } from "./state.js";
 import { type MessagesOptions, Subscription } from "./subscription.js";
 
 const REQUEST_TIMEOUT_MS = 10_000;
@@ -117,7 +118,7 @@ export class Room {
     await runHandlers(this.#engine, duty, options);
   }
 
-  /** Stores a file of any size. Readers see it only once it is complete. */
+  /** Stores a file of any size. Readers see it only once it is complete. A failed call uses up a stream. */
   putFile(source: FileSource, options: PutFileOptions = {}): Promise<StoredFile> {
     return putFile(this.#engine, this.#to, source, options);
   }
@@ -126,6 +127,18 @@ export class Room {
   async getFile(sequence: number, path: string, options: Abortable = {}): Promise<FileInfo> {
     const { signal } = known(options, "signal");
     return getFile(this.#engine, this.#to, sequence, path, signal);
+  }
+
+  /** Opens the keys, locks and schedules of a stored room. Keep the result for further calls. */
+  async state(options: Abortable = {}): Promise<State> {
+    const { signal } = known(options, "signal");
+    return new Call(this.#engine, {
+      step: `open the state of ${this.subject}`,
+      request: { op: "state_open", to: this.#to },
+      happened: "none",
+      signal,
+      result: () => new State(this.#engine, this.#to),
+    }).result;
   }
 
   async members(options: Abortable = {}): Promise<Member[]> {
@@ -139,6 +152,7 @@ export class Room {
     }).result;
   }
 
+  /** Adds a user, who also gets the room's history if the room shares it. Repeating the call completes it. */
   async addMember(user: string, options: AddMemberOptions = {}): Promise<void> {
     const { role = "member", signal } = known(options, "role", "signal");
     const request = { op: "add_member", user: text("user", user), role };

@@ -7,6 +7,8 @@ import type { Destination } from "./publishing.js";
 
 /** The notice that a restore of the cluster has lost messages. */
 export interface Cut {
+  readonly subject: string;
+  /** The sequence at which the room continues. */
   readonly sequence: number;
   /** A description for a person, which names the room. */
   readonly message: string;
@@ -15,6 +17,8 @@ export interface Cut {
 export interface MessagesOptions extends Abortable {
   /** The default is `"latest"`. */
   start?: Start | undefined;
+  /** The saved `position` of a message, behind which the subscription of its room resumes instead of at `start`. */
+  after?: string | undefined;
   /** Ends after the newest message that was stored when the subscription began. */
   untilEnd?: boolean | undefined;
   /** Takes the notice of a restore, after which the iteration continues. Without it, the iteration throws. */
@@ -29,11 +33,12 @@ export class Subscription implements AsyncIterableIterator<Message, undefined>, 
 
   /** @internal */
   constructor(engine: Engine, filter: string, respond: Respond, options: MessagesOptions, pinned?: Destination) {
-    known(options, "start", "untilEnd", "onCut", "signal");
+    known(options, "start", "after", "untilEnd", "onCut", "signal");
     const { start = "latest", untilEnd = false, onCut = throwCut, signal } = options;
     callable("onCut", onCut);
     const request = { op: "subscribe", filter: text("filter", filter), start: position(start), until_end: untilEnd };
-    this.#items = new Items(engine, { step: `subscribe to ${filter}`, request: { ...request, pinned }, signal });
+    const after = options.after === undefined ? undefined : text("after", options.after);
+    this.#items = new Items(engine, { step: `subscribe to ${filter}`, request: { ...request, after, pinned }, signal });
     this.#respond = respond;
     this.#onCut = onCut;
   }

@@ -45,7 +45,9 @@ check("close reports the failed messages whose answers nobody has asked for", as
   await room.publish("small");
   await failure(seen.ack());
 
-  assert.match((await failure(own.close())).message, /^close: 1 of the enqueued messages failed/);
+  for (const error of await Promise.all([own.close(), own.close()].map(failure))) {
+    assert.match(error.message, /^close: 1 of the enqueued messages failed/);
+  }
 });
 
 check("close ends in time during an outage, and says that messages may be stored", async () => {

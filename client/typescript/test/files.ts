@@ -31,6 +31,23 @@ check("files from a path, from bytes and from a stream come back whole", async (
   assert.deepEqual((await stored(room)).map((message) => message.file?.name), ["large.bin", "empty", "stream"]);
 });
 
+check("an upload copies its bytes, and refuses a stream that has ended", async () => {
+  const room = await newRoom();
+  const target = join(await newFolder(), "target");
+  const buffer = Buffer.alloc(1_500_000, 1);
+  const stream = Readable.from(["once"]);
+
+  const upload = room.putFile(buffer, { name: "ones" });
+  buffer.fill(2);
+  await room.getFile((await upload).sequence, target);
+  await room.putFile(stream, { name: "first" });
+  const error = await failure(room.putFile(stream, { name: "second" }));
+
+  assert.ok(Buffer.alloc(buffer.length, 1).equals(await readFile(target)));
+  assert.deepEqual([error.code, error.happened], ["INVALID", "none"]);
+  assert.deepEqual((await stored(room)).map((message) => message.file?.name), ["ones", "first"]);
+});
+
 check("a download that fails or is cancelled leaves the folder as it was", async () => {
   const room = await newRoom({ encrypted: false });
   const folder = await newFolder();
@@ -64,4 +81,21 @@ check("an upload whose source fails or stalls stores no file", async () => {
 
   assert.deepEqual([error.code, stalled.destroyed], ["CANCELLED", true]);
   assert.deepEqual(await stored(room), []);
+});
+
+check("a failed upload may be repeated with bytes, but not with the generator that it has consumed", async () => {
+  const room = await newRoom();
+  async function* pieces(): AsyncGenerator<string> {
+    yield await Promise.resolve("content");
+  }
+  const stop = new AbortController();
+  const options = { name: "data", signal: stop.signal };
+  const fromBytes = failure(room.putFile(Buffer.from("content"), options));
+  const fromGenerator = failure(room.putFile(pieces(), options));
+
+  stop.abort();
+
+  assert.deepEqual([(await fromBytes).retry, (await fromGenerator).retry], ["same_id", "never"]);
+  assert.match((await fromGenerator).message, /the source is consumed/);
+  assert.equal((await fromGenerator).cause, stop.signal.reason);
 });

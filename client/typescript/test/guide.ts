@@ -41,5 +41,5 @@ check("the examples of the guide work as printed", async () => {
       assert.match(output.replaceAll("\t", " "), pattern(content));
     }
   }
-  assert.equal(examples, 3);
+  assert.equal(examples, 4);
 });

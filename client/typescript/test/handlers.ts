@@ -164,3 +164,18 @@ check("a generator function acknowledges nothing", async () => {
     assert.match(await ctl("consumer", "dead", "list", room.subject, "w", "--json"), /TypeError/);
   }
 });
+
+check("untilEmpty waits for the retry of a failed job", async () => {
+  const room = await newRoom();
+  await room.publish("job");
+  const deliveries: number[] = [];
+  const handle = (job: Job): void => {
+    if (deliveries.push(job.deliveries) === 1) {
+      throw new RangeError("not yet");
+    }
+  };
+
+  await room.consumer("w").run(handle, { untilEmpty: true, onError: () => undefined });
+
+  assert.deepEqual(deliveries, [1, 2]);
+});

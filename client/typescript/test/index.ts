@@ -5,5 +5,6 @@ import "./handlers.js";
 import "./files.js";
 import "./closing.js";
 import "./process.js";
+import "./state.js";
 import "./package.js";
 import "./guide.js";

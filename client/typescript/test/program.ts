@@ -38,6 +38,17 @@ switch (scenario) {
     await room.enqueue("stored without close");
     break;
   }
+  case "lock":
+    await (await (await open()).state()).lock("unreleased");
+    break;
+  case "broken-lock": {
+    const state = await (await open()).state();
+    const lock = await state.lock("broken", { ttl: 10_000 });
+    await state.breakLock("broken");
+    await lock.lost();
+    console.log("lost");
+    break;
+  }
   case "exit":
     await becomeBusy();
     process.exit(7);

@@ -1,9 +1,10 @@
 //! Carries out a call. The short ones are here: connecting, rooms, members and requests.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use serde_json::{Value, json};
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
@@ -27,7 +28,13 @@ pub async fn run(PinnedCall { call, pinned }: PinnedCall, body: Bytes, context: 
         Call::Connect { profile, timeout_ms } => connect(&shared, profile, timeout_ms).await?,
         Call::Close { timeout_ms } => {
             shared.is_closed.store(true, Ordering::Relaxed);
-            shared.lanes.close(Duration::from_millis(timeout_ms)).await?;
+            let timeout = Duration::from_millis(timeout_ms);
+            let begun = Instant::now();
+            let flushed = shared.closing.get_or_init(|| shared.lanes.clone().close(timeout).boxed().shared());
+            let flushed = flushed.clone().await;
+            // The next holder of a lock is to find the messages of this one.
+            shared.locks.close(timeout.saturating_sub(begun.elapsed())).await;
+            flushed?;
             json!({})
         }
 
@@ -63,8 +70,11 @@ pub async fn run(PinnedCall { call, pinned }: PinnedCall, body: Bytes, context: 
             let value = json!({ "message": Described::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));
         }
-        Call::Subscribe { filter, start, until_end } => {
-            let subscribe = bus?.subscribe(&filter).start(start.into());
+        Call::Subscribe { filter, start, after, until_end } => {
+            let mut subscribe = bus?.subscribe(&filter).start(start.into());
+            if let Some(position) = after {
+                subscribe = subscribe.after(position.parse()?);
+            }
             return subscribing::run(if until_end { subscribe.until_end() } else { subscribe }, context).await;
         }
         Call::Work(work) => return handlers::work(bus?, work, pinned, context).await,
@@ -99,10 +109,9 @@ async fn connect(shared: &Shared, profile: Option<String>, timeout_ms: Option<u6
 }
 
 async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Result<Value, Error> {
-    let Err(mut error) = bus.add_member(room, user, role).await?.history else { return Ok(json!({})) };
+    let Err(mut error) = bus.ensure_member(room, user, role).await?.history else { return Ok(json!({})) };
     error.message = format!(
-        "{user} is a member of {room} now, but was not given its history: {}; to try again, run: unibusctl room member \
-         share {room} {user}",
+        "{user} is a member of {room} now, but was not given its history: {}; to try again, repeat the call",
         error.message
     );
     error.outcome = unibus_client::proto::code::Outcome::Unknown;

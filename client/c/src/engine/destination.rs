@@ -22,8 +22,13 @@ pub fn id_of(room: &Room) -> String {
 impl Destination {
     /// Refuses a room that has replaced the one which the host has seen.
     pub fn check(&self, found: &Room) -> Result<(), Error> {
-        let is_other = self.room_id.as_ref().is_some_and(|id| *id != id_of(found));
-        let successor = match self.encrypted && !found.policy.is_some_and(|policy| policy.encrypt) {
+        self.check_identity(&id_of(found), found.policy.is_some_and(|policy| policy.encrypt))
+    }
+
+    /// Like [`check`](Self::check), for a room of which only these facts are known.
+    pub fn check_identity(&self, room_id: &str, is_encrypted: bool) -> Result<(), Error> {
+        let is_other = self.room_id.as_ref().is_some_and(|id| id != room_id);
+        let successor = match self.encrypted && !is_encrypted {
             true => "a plaintext room",
             false if is_other => "another room",
             false => return Ok(()),

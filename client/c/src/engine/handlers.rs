@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use unibus_client::proto::id::{ConsumerName, RoomId};
 use unibus_client::proto::v1::ConsumerSettings;
-use unibus_client::{ConsumerUpdate, Error, Job, JobError, Received, Unibus, WorkerEvent};
+use unibus_client::{ConsumerUpdate, Error, ErrorCode, Job, JobError, Received, Unibus, WorkerEvent};
 
 use super::calls::parse_filter;
 use super::destination::Destination;
@@ -54,7 +54,12 @@ impl Drop for Awaited<'_> {
 }
 
 impl Host {
-    async fn handle(self, message: Received, deliveries: u32) -> (Settle, Bytes) {
+    async fn handle(
+        self,
+        message: Received,
+        deliveries: u32,
+        position: Option<unibus_client::Position>,
+    ) -> (Settle, Bytes) {
         let encrypted = self.shared.is_encrypted(message.room_id).await;
         let handlers = &self.shared.handlers;
         let task = handlers.last.fetch_add(1, Ordering::Relaxed) + 1;
@@ -62,14 +67,14 @@ impl Host {
         locked(&handlers.open).insert(task, sender);
         let _awaited = Awaited(&self, task);
 
-        let item =
-            json!({ "task": task, "message": Described::of(&message, encrypted, None), "deliveries": deliveries });
+        let described = Described::of(&message, encrypted, None).at(position);
+        let item = json!({ "task": task, "message": described, "deliveries": deliveries });
         self.replies.item(Frame::of(&item).with_body_of(&message));
         settled.await.expect("the sender is kept until it sends")
     }
 
     async fn work_on(self, job: Job) -> Result<(), JobError> {
-        let (Settle { outcome, reason, .. }, _) = self.handle(job.message, job.deliveries).await;
+        let (Settle { outcome, reason, .. }, _) = self.handle(job.message, job.deliveries, Some(job.position)).await;
         match outcome {
             Outcome::Done => Ok(()),
             Outcome::Failed => Err(JobError::retry(reason)),
@@ -105,16 +110,40 @@ pub async fn work(
         worker = worker.in_room(room);
     }
     if work.until_empty {
-        worker = worker.until_empty();
+        worker = worker.until_done();
     }
     let host = Host { shared, replies: replies.clone() };
-    let worker = worker.on_event(move |event| {
-        if let WorkerEvent::Deferred { message, refusal, .. } = event {
-            warn(&replies, &Error::unreadable(&message, refusal));
+    let recorded = Arc::new(AtomicU64::new(0));
+    let counter = recorded.clone();
+    let worker = worker.on_event(move |event| match event {
+        WorkerEvent::Deferred { message, refusal, .. } => warn(&replies, &Error::unreadable(&message, refusal)),
+        WorkerEvent::Acknowledged { .. } | WorkerEvent::Failed(_) => {
+            counter.fetch_add(1, Ordering::Relaxed);
         }
+        _ => {}
     });
-    worker.run(|job| host.clone().work_on(job)).await?;
+
+    let mut begun: u64 = 0;
+    let handler = |job| {
+        begun += 1;
+        host.clone().work_on(job)
+    };
+    let ended = worker.run(handler).await;
+    ended.map_err(|error| with_unrecorded(error, begun.saturating_sub(recorded.load(Ordering::Relaxed))))?;
     Ok(Frame::empty())
+}
+
+/// Adds to the error of a worker in an outage that the nodes lack the results of handlers that have run.
+fn with_unrecorded(error: Error, jobs: u64) -> Error {
+    if jobs == 0 || !error.is_transient() {
+        return error;
+    }
+    let message = format!(
+        "stop the worker: the handlers of {jobs} of its jobs have run, but the nodes have not confirmed their results, \
+         so these jobs may be delivered again: {}",
+        error.message
+    );
+    Error::new(ErrorCode::OutcomeUnknown, message)
 }
 
 /// Creates the consumer unless it exists. An existing one keeps its position, and the settings that are not given.
@@ -156,7 +185,7 @@ pub async fn serve(
     let host = Host { shared, replies: replies.clone() };
     let service = service.on_unreadable(move |_, error| warn(&replies, &error));
     let answer = |request: unibus_client::Request| {
-        let settled = tokio::time::timeout(timeout, host.clone().handle(request.message, 1));
+        let settled = tokio::time::timeout(timeout, host.clone().handle(request.message, 1, None));
         async move {
             match settled.await {
                 Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(message(headers, body)),

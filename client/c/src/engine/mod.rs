@@ -6,10 +6,12 @@ mod calls;
 mod destination;
 mod files;
 mod handlers;
+mod locks;
 mod outbox;
 mod publishing;
 mod reply;
 mod request;
+mod state;
 mod subscribing;
 
 use std::collections::BTreeMap;
@@ -20,17 +22,21 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::{self, BoxFuture};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use unibus_client::proto::id::RoomId;
+use unibus_client::state::StateError;
 use unibus_client::{Error, ErrorCode, Unibus};
 
 use handlers::Handlers;
+use locks::Locks;
 pub use outbox::{Outbox, Taken};
 use publishing::Lanes;
 use reply::{Frame, Replies};
-use request::{Input, PinnedCall, Request};
+use request::{Input, Request};
+use state::States;
 
 /// The version of the functions, calls and results. A host refuses a library of another version.
 pub const ABI_VERSION: u32 = 1;
@@ -52,7 +58,11 @@ struct Shared {
     is_closed: AtomicBool,
     running: Mutex<BTreeMap<u64, Running>>,
     lanes: Lanes,
+    /// The wait of the first `close`, whose result every later one shares.
+    closing: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
     handlers: Handlers,
+    states: States,
+    locks: Locks,
     /// Whether each room from which a message has come is encrypted.
     encrypted: Mutex<BTreeMap<RoomId, bool>>,
 }
@@ -79,10 +89,14 @@ fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorCode::Invalid, message)
 }
 
+fn closed() -> Error {
+    invalid("the connection is closed; connect again")
+}
+
 /// Awaits work, and turns its panic into an error.
-async fn unpanicked<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+async fn unpanicked<T, E: From<Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let bug = "the unibus library has panicked; report this bug with the text on standard error";
-    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| Err(Error::new(ErrorCode::Internal, bug)))
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| Err(Error::new(ErrorCode::Internal, bug).into()))
 }
 
 impl Engine {
@@ -96,7 +110,10 @@ impl Engine {
             is_closed: AtomicBool::new(false),
             running: Mutex::default(),
             lanes: Lanes::default(),
+            closing: OnceLock::new(),
             handlers: Handlers::default(),
+            states: States::default(),
+            locks: Locks::default(),
             encrypted: Mutex::default(),
         };
         Ok(Self { spawner: runtime.handle().clone(), runtime: Mutex::new(Some(runtime)), shared: Arc::new(shared) })
@@ -116,7 +133,11 @@ impl Engine {
                 Ok(bus) => self.shared.lanes.publish(bus, publish, body, replies),
                 Err(error) => replies.end(Err(error)),
             },
-            Ok(Request::Call(call)) => self.begin(id, *call, body, replies),
+            Ok(Request::Call(call)) => self.begin(id, replies, None, |context| calls::run(*call, body, context)),
+            Ok(Request::State(call)) => {
+                let closing = call.is_lock().then(|| self.shared.locks.subscribe());
+                self.begin(id, replies, closing, |context| state::run(*call, body, context));
+            }
             Ok(Request::Settle(settle)) => self.shared.handlers.settle(settle, body),
             Ok(Request::Input(input)) => {
                 // The call may have ended just now, and its host learns that from the queue.
@@ -132,16 +153,28 @@ impl Engine {
         }
     }
 
-    fn begin(&self, id: u64, call: PinnedCall, body: Bytes, replies: Replies) {
+    /// Runs a call in a task. With a receiver in `closing`, its last result is queued before that of a `close`, after
+    /// which the host reads no more.
+    fn begin<F, E>(
+        &self,
+        id: u64,
+        replies: Replies,
+        closing: Option<watch::Receiver<bool>>,
+        call: impl FnOnce(Context) -> F,
+    ) where
+        F: Future<Output = Result<Frame, E>> + Send + 'static,
+        E: From<Error> + Into<StateError> + Send + 'static,
+    {
         let (sender, inputs) = mpsc::unbounded_channel();
         let shared = self.shared.clone();
-        let context = Context { shared: shared.clone(), replies: replies.clone(), inputs };
+        let work = Box::pin(call(Context { shared: shared.clone(), replies: replies.clone(), inputs }));
         // The task removes its entry, and so must not end before the entry is there.
         let mut running = locked(&self.shared.running);
         let task = tokio::spawn(async move {
-            let ended: Result<Frame, Error> = unpanicked(Box::pin(calls::run(call, body, context))).await;
+            let ended = unpanicked(work).await;
             locked(&shared.running).remove(&id);
             replies.end(ended);
+            drop(closing);
         });
         running.insert(id, Running { task: task.abort_handle(), inputs: sender });
     }
@@ -171,7 +204,7 @@ impl Drop for Engine {
 impl Shared {
     fn bus(&self) -> Result<&Unibus, Error> {
         let bus = self.bus.get().filter(|_| !self.is_closed.load(Ordering::Relaxed));
-        bus.ok_or_else(|| invalid("the connection is closed; connect again"))
+        bus.ok_or_else(closed)
     }
 
     /// Returns whether a room is encrypted. One that cannot be looked up counts as encrypted, so that no answer to its

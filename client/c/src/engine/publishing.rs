@@ -1,17 +1,18 @@
 //! Publishes in the order of the calls. Each room has a lane with one publisher, which is replaced after an error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use serde::Serialize;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use unibus_client::e2e::AckFuture;
-use unibus_client::{Error, ErrorCode, Message, MessageId, RoomPublisher, Unibus};
+use unibus_client::proto::code::Outcome;
+use unibus_client::{Error, ErrorCode, Message, MessageId, Position, RoomPublisher, Unibus};
 
 use super::destination::Destination;
 use super::reply::{Frame, Replies};
@@ -39,7 +40,40 @@ struct Entrance {
 struct Queued {
     id: Option<String>,
     message: Message,
+    /// The message to which this one replies.
+    question: Option<Question>,
     replies: Replies,
+    /// A publisher has refused the message once, because the cluster had lost its producer.
+    is_resent: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Question {
+    position: Position,
+    answered_at: Instant,
+}
+
+/// Refuses replies to messages that a restore has lost. One lookup covers all replies that were queued before it.
+#[derive(Default)]
+struct RestoreCheck {
+    /// The time at which the last lookup began, and the history that it found.
+    last: Option<(Instant, u64)>,
+}
+
+impl RestoreCheck {
+    async fn check(&mut self, bus: &Unibus, question: Option<Question>) -> Result<(), Error> {
+        let Some(Question { position, answered_at }) = question else { return Ok(()) };
+        let history = match self.last {
+            Some((begun, history)) if begun > answered_at => history,
+            _ => {
+                let begun = Instant::now();
+                let history = bus.client().last_restore_ms().await?.unwrap_or_default();
+                self.last = Some((begun, history));
+                history
+            }
+        };
+        if history == position.history { Ok(()) } else { bus.check_kept(position).await }
+    }
 }
 
 #[derive(Serialize)]
@@ -52,19 +86,24 @@ struct Stored {
 impl Lanes {
     /// Queues a message behind the earlier ones for its room.
     pub fn publish(&self, bus: &Unibus, publish: Publish, body: Bytes, replies: Replies) {
-        let Publish { to, headers, id, ttl_ms } = publish;
+        let Publish { to, headers, id, ttl_ms, reply_to } = publish;
+        let question = match reply_to.map(|text| text.parse::<Position>()).transpose() {
+            Ok(position) => position.map(|position| Question { position, answered_at: Instant::now() }),
+            Err(error) => return replies.end(Err(error)),
+        };
         let mut lanes = locked(&self.0);
         let entrance = lanes.entry((to, ttl_ms)).or_insert_with_key(|key| {
             let (queue, queued) = mpsc::unbounded_channel();
-            let lane = Lane { lanes: self.clone(), bus: bus.clone(), key: key.clone(), queued };
+            let lane =
+                Lane { lanes: self.clone(), bus: bus.clone(), key: key.clone(), resends: VecDeque::new(), queued };
             Entrance { queue, task: tokio::spawn(lane.run()) }
         });
         // A lane removes its entrance before it ends, and only a stopped engine ends it otherwise.
-        drop(entrance.queue.send(Queued { id, message: message(headers, body), replies }));
+        drop(entrance.queue.send(Queued { id, message: message(headers, body), question, replies, is_resent: false }));
     }
 
     /// Waits until every queued message has its answer.
-    pub async fn close(&self, timeout: Duration) -> Result<(), Error> {
+    pub async fn close(self, timeout: Duration) -> Result<(), Error> {
         let tasks: Vec<_> = std::mem::take(&mut *locked(&self.0)).into_values().map(|entrance| entrance.task).collect();
         tokio::time::timeout(timeout, join_all(tasks)).await.map(drop).map_err(|_| {
             let message =
@@ -78,6 +117,8 @@ struct Lane {
     lanes: Lanes,
     bus: Unibus,
     key: Key,
+    /// Messages that an earlier publisher has not stored. They precede the queued ones.
+    resends: VecDeque<Queued>,
     queued: mpsc::UnboundedReceiver<Queued>,
 }
 
@@ -89,7 +130,7 @@ impl Lane {
                 Ok(publisher) => self.send_through(publisher, first).await,
                 Err(error) => {
                     // Otherwise each of the waiting messages would wait out the same outage.
-                    let waiting = std::iter::from_fn(|| self.queued.try_recv().ok());
+                    let waiting = std::iter::from_fn(|| self.try_next());
                     std::iter::once(first).chain(waiting).for_each(|queued| queued.replies.end(Err(error.clone())));
                     self.next().await
                 }
@@ -97,9 +138,13 @@ impl Lane {
         }
     }
 
-    /// Waits for the next message; `None` if the lane has ended.
+    fn try_next(&mut self) -> Option<Queued> {
+        self.resends.pop_front().or_else(|| self.queued.try_recv().ok())
+    }
+
+    /// Waits for the next message; `None` if the lane has ended. Cancel safe.
     async fn next(&mut self) -> Option<Queued> {
-        if let Ok(queued) = self.queued.try_recv() {
+        if let Some(queued) = self.try_next() {
             return Some(queued);
         }
         if let Ok(queued) = tokio::time::timeout(IDLE, self.queued.recv()).await {
@@ -128,31 +173,56 @@ impl Lane {
     /// publisher cannot overtake them. Returns the first message for that publisher.
     async fn send_through(&mut self, publisher: RoomPublisher, first: Queued) -> Option<Queued> {
         let has_failed = AtomicBool::new(false);
+        let needs_publisher = Notify::new();
         let (sender, mut pending) = mpsc::unbounded_channel();
         let send = async {
             let sender = sender;
             let mut next = Some(first);
-            while let Some(Queued { id, message, replies }) = next.take_if(|_| !has_failed.load(Ordering::Relaxed)) {
-                let answer = unpanicked(submit(&publisher, id, message)).await;
+            let mut restores = RestoreCheck::default();
+            while let Some(queued) = next.take_if(|_| !has_failed.load(Ordering::Relaxed)) {
+                let question = queued.question;
+                let submitted = submit(&publisher, queued.id.clone(), queued.message.clone());
+                let checked = async {
+                    restores.check(&self.bus, question).await?;
+                    submitted.await
+                };
+                let answer = unpanicked(checked).await;
                 has_failed.fetch_or(answer.is_err(), Ordering::Relaxed);
-                drop(sender.send((answer, replies)));
-                next = self.next().await;
+                drop(sender.send((answer, queued)));
+                next = tokio::select! {
+                    biased;
+                    next = self.next() => next,
+                    () = needs_publisher.notified() => None,
+                };
             }
             next
         };
         let answer = async {
-            while let Some((answer, replies)) = pending.recv().await {
+            let mut resends = Vec::new();
+            while let Some((answer, queued)) = pending.recv().await {
                 let stored = unpanicked(stored(answer)).await;
                 has_failed.fetch_or(stored.is_err(), Ordering::Relaxed);
-                Replies::end(replies, stored);
+                if !queued.is_resent && stored.as_ref().is_err_and(is_lost_producer) {
+                    resends.push(Queued { is_resent: true, ..queued });
+                    needs_publisher.notify_one();
+                } else {
+                    queued.replies.end(stored);
+                }
             }
+            resends
         };
-        let (next, ()) = join(send, answer).await;
+        let (next, resends) = join(send, answer).await;
+        self.resends = resends.into_iter().chain(next).chain(std::mem::take(&mut self.resends)).collect();
 
         // If this fails, the nodes forget the producer later. It must not delay other messages or `close` in an outage.
         drop(tokio::time::timeout(RELEASE_TIMEOUT, publisher.release_unconfirmed()).await);
-        next
+        self.resends.pop_front()
     }
+}
+
+/// Returns whether a message was certainly not stored, because a restore has lost earlier ones of its publisher.
+fn is_lost_producer(error: &Error) -> bool {
+    error.code == ErrorCode::OutOfOrder && error.outcome == Outcome::None
 }
 
 async fn submit(publisher: &RoomPublisher, id: Option<String>, message: Message) -> Result<AckFuture, Error> {

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::{Value, json};
-use unibus_client::e2e::Refusal;
-use unibus_client::{Error, Received};
+use unibus_client::e2e::{Outlook, Refusal};
+use unibus_client::proto::code::{Outcome, Retry};
+use unibus_client::state::StateError;
+use unibus_client::{Error, Position, Received};
 
 use super::Outbox;
 
@@ -77,10 +79,10 @@ impl Replies {
     }
 
     /// Queues the last result.
-    pub fn end(self, ended: Result<Frame, Error>) {
+    pub fn end(self, ended: Result<Frame, impl Into<StateError>>) {
         match ended {
             Ok(frame) => self.push(Kind::Done, &frame),
-            Err(error) => self.push(Kind::Failed, &Frame::of(&describe_error(&error))),
+            Err(error) => self.push(Kind::Failed, &Frame::of(&describe_state_error(&error.into()))),
         }
     }
 
@@ -108,6 +110,31 @@ pub fn describe_error(error: &Error) -> Value {
     })
 }
 
+/// Like [`describe_error`], also for the failures that only keys, locks and schedules have.
+pub fn describe_state_error(error: &StateError) -> Value {
+    let mut described = json!({
+        "code": error.name(),
+        "message": error.to_string(),
+        "retry": Retry::Never.as_str(),
+        "happened": Outcome::None.as_str(),
+    });
+    match error {
+        StateError::Failed(error) => return describe_error(error),
+        StateError::ConditionFailed { revision, .. } => described["revision"] = (*revision).into(),
+        StateError::LockHeld { .. } | StateError::LocksPaused { .. } => {
+            described["retry"] = Retry::Safe.as_str().into()
+        }
+        StateError::Unreadable(unreadable) => {
+            described["refusal"] = unreadable.refusal.as_str().into();
+            if unreadable.refusal.outlook() != Outlook::Never {
+                described["retry"] = Retry::AfterRepair.as_str().into();
+            }
+        }
+        _ => {}
+    }
+    described
+}
+
 /// A message without its body.
 #[derive(Serialize)]
 pub struct Described<'a> {
@@ -118,6 +145,8 @@ pub struct Described<'a> {
     user: &'a str,
     encrypted: bool,
     headers: Vec<[&'a str; 2]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -135,8 +164,14 @@ impl<'a> Described<'a> {
             user: &message.user,
             encrypted,
             headers: message.headers.iter().map(|header| [&*header.name, &*header.value]).collect(),
+            position: None,
             file: message.blob().map(|blob| json!({ "name": blob.name, "size": blob.size })),
             unreadable: refusal.map(|refusal| describe_error(&Error::unreadable(message, refusal))),
         }
+    }
+
+    /// Adds the position of a stored message.
+    pub fn at(self, position: Option<Position>) -> Self {
+        Self { position: position.map(|position| position.to_string()), ..self }
     }
 }

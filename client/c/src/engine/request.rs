@@ -8,6 +8,7 @@ use unibus_client::{Error, Message, Start};
 
 use super::destination::Destination;
 use super::invalid;
+use super::state::StateCall;
 
 /// Names and values of headers, in their order.
 pub type Headers = Vec<(String, String)>;
@@ -18,6 +19,8 @@ pub enum Request {
     Publish(Publish),
     /// A call that runs by itself.
     Call(Box<PinnedCall>),
+    /// A call on keys, locks or schedules.
+    State(Box<StateCall>),
     /// Input for the running call that has the request's id.
     Input(Input),
     /// The result of a handler.
@@ -36,7 +39,8 @@ impl Request {
         let parsed = match op {
             "publish" => serde_json::from_slice(json).map(Self::Publish),
             "settle" => serde_json::from_slice(json).map(Self::Settle),
-            "credit" | "drain" | "write" | "finish" => serde_json::from_slice(json).map(Self::Input),
+            "credit" | "drain" | "write" | "finish" | "release" => serde_json::from_slice(json).map(Self::Input),
+            _ if op.starts_with("state_") => serde_json::from_slice(json).map(Self::State),
             _ => serde_json::from_slice(json).map(Self::Call),
         };
         parsed.map_err(|error| invalid(format!("{op}: an argument is invalid: {error}")))
@@ -51,6 +55,8 @@ pub struct Publish {
     pub headers: Headers,
     pub id: Option<String>,
     pub ttl_ms: Option<u64>,
+    /// The position of the message to which this one replies.
+    pub reply_to: Option<String>,
 }
 
 /// A call, and the room that its subject must still stand for.
@@ -61,7 +67,7 @@ pub struct PinnedCall {
     pub pinned: Option<Destination>,
 }
 
-/// The calls other than `publish`.
+/// The calls other than `publish` and those on state.
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Call {
@@ -74,7 +80,7 @@ pub enum Call {
     Members { room: String },
     AddMember { room: String, user: String, role: Role },
     RemoveMember { room: String, user: String },
-    Subscribe { filter: String, start: Position, until_end: bool },
+    Subscribe { filter: String, start: Position, after: Option<String>, until_end: bool },
     Work(Work),
     Serve { to: Destination, parallel: usize, timeout_ms: u64 },
     Request { to: Destination, headers: Headers, timeout_ms: u64 },
@@ -109,6 +115,8 @@ pub enum Input {
     Write,
     /// A file is complete.
     Finish,
+    /// The host has no more use for a lock.
+    Release,
 }
 
 /// The result of a handler; the request's body is a service's answer.

@@ -2,11 +2,12 @@
 
 use serde::Serialize;
 use serde_json::json;
+use unibus_client::proto::id::RoomId;
 use unibus_client::{Error, Item, Subscribe};
 
-use super::Context;
 use super::reply::{Described, Frame};
 use super::request::Input;
+use super::{Context, Shared};
 
 /// Bytes of items that a call queues before the host has consumed any.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -43,6 +44,12 @@ struct Delivered<'a> {
     message: Described<'a>,
 }
 
+/// Returns the subject of a room that a cut names by its subject or by its id. The id stays if the lookup fails.
+async fn subject_of(shared: &Shared, room: &str) -> String {
+    let (Ok(bus), Ok(id)) = (shared.bus(), room.parse::<RoomId>()) else { return room.into() };
+    bus.room_by_id(id).await.map_or_else(|_| room.into(), |found| found.subject)
+}
+
 /// Queues the messages of a subscription until it ends.
 pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error> {
     let mut messages = subscribe.await?;
@@ -53,12 +60,14 @@ pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error>
         let frame = match item {
             Ok((Item::Message(message), refusal)) => {
                 let encrypted = shared.is_encrypted(message.room_id).await;
-                Frame::of(&Delivered { message: Described::of(&message, encrypted, refusal) }).with_body_of(&message)
+                let described = Described::of(&message, encrypted, refusal).at(messages.last_position());
+                Frame::of(&Delivered { message: described }).with_body_of(&message)
             }
             Ok(_) => continue,
             Err(error) => {
                 let Some(cut) = error.cut() else { return Err(error) };
-                let cut = json!({ "sequence": cut.0, "message": error.message });
+                let subject = subject_of(&shared, error.cut_room().unwrap_or_default()).await;
+                let cut = json!({ "subject": subject, "sequence": cut.0, "message": error.message });
                 Frame::of(&json!({ "cut": cut }))
             }
         };

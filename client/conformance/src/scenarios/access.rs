@@ -1,13 +1,13 @@
 //! Users who join late, leave, are revoked or run as several replicas.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use unibus_client::proto::limits::TOKEN_LIFETIME_MAX;
 
 use super::requests::ask;
-use crate::check::{Checked, require, same, same_list};
+use crate::check::{Checked, eventually, require, same, same_list};
 use crate::ops::{self, Kind, numbered, text, texts};
 use crate::suite::Sdk;
 
@@ -40,6 +40,58 @@ pub async fn late_joiner(sdk: &Sdk<'_>) -> Checked {
     let consumer = sdk.consumer(sdk.service, &closed).await?;
     let is_open = consumer["acked_to"].as_u64().is_some_and(|first_open| first_open <= early);
     require(is_open && consumer["dead"] == 0, format!("the unreadable job was settled: {consumer}"))
+}
+
+pub async fn late_history(sdk: &Sdk<'_>) -> Checked {
+    let owner = sdk.connect(sdk.person).await?;
+    let joiner = sdk.connect(sdk.service).await?;
+    let name = &sdk.service.name;
+    let mut live = joiner.follow(&sdk.subject("live.>"), "earliest").await?;
+    for number in 0..3 {
+        let room = sdk.subject(&format!("live.r{number}"));
+        owner.call(ops::ensure_room(&room, Kind::SharedHistory)).await?;
+        owner.publish(&room, "before").await?;
+        owner.call(ops::add_member(&room, name, "member")).await?;
+        same("the history that a running subscriber reads", text(&live.item("message").await?), "before")?;
+    }
+
+    // A member who is added while the room shares nothing is in the same state as after a cancelled call.
+    let room = sdk.room(&owner, Kind::SharedHistory, &[]).await?;
+    owner.call(ops::publish_many(&room, "before", 20)).await?;
+    let share = |shares| format!("room update {room} --share-history {shares} --yes");
+    sdk.cluster.ctl(sdk.person, &share(false)).await?;
+    owner.call(ops::add_member(&room, name, "member")).await?;
+    sdk.cluster.ctl(sdk.person, &share(true)).await?;
+    let begun = Instant::now();
+    same("history that nobody has shared", texts(&joiner.read(&room).await?), [UNREADABLE; 20])?;
+    require(begun.elapsed() < Duration::from_secs(12), "the reader has waited for the history more than once")?;
+
+    owner.refuses(ops::add_member(&room, name, "reader"), &["ALREADY_EXISTS"]).await?;
+    owner.call(ops::add_member(&room, name, "member")).await?;
+    same("the history after adding the member again", texts(&joiner.read(&room).await?), numbered("before", 20))
+}
+
+pub async fn room_with_letters(sdk: &Sdk<'_>) -> Checked {
+    let letters = sdk.subject("letters");
+    let keyrings = sdk.subject("keyrings");
+    for (room, option) in [(&letters, " --forward-secret"), (&keyrings, "")] {
+        sdk.cluster.ctl(sdk.person, &format!("room create {room}{option}")).await?;
+        sdk.cluster.ctl(sdk.person, &format!("room member add {room} {} --role member", sdk.service.name)).await?;
+    }
+    sdk.cluster.ctl(sdk.person, &format!("pub {letters} secret")).await?;
+
+    let diskless = sdk.connect(sdk.service).await?;
+    let mut live = diskless.follow(&sdk.subject(">"), "earliest").await?;
+    let mut worker = diskless.begin(ops::work(&sdk.subject(">"), 1));
+    same("the message whose key is in a letter", text(&live.item("message").await?), UNREADABLE)?;
+    let is_deferred = async || Ok(sdk.consumer(sdk.service, &letters).await?["waiting"] == 1);
+    eventually("the worker has deferred the job", is_deferred).await?;
+
+    sdk.cluster.ctl(sdk.person, &format!("pub {keyrings} next")).await?;
+    same("the next message", text(&live.item("message").await?), "next")?;
+    same("the next job", text(&worker.item("job").await?), "next")?;
+    let error = diskless.refuses(ops::publish(&letters, "no"), &["INVALID"]).await?;
+    require(error["message"].to_string().contains(&letters), format!("the error does not name the room: {error}"))
 }
 
 pub async fn removed_member(sdk: &Sdk<'_>) -> Checked {

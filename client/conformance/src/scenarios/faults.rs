@@ -9,7 +9,8 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::check::{Checked, same, same_list};
+use super::unfinished::Rooms;
+use crate::check::{Checked, require, same, same_list};
 use crate::cluster::{ADMIN, NODES};
 use crate::driver::{Call, Driver};
 use crate::ops::{self, Kind, numbered, text, texts, with};
@@ -119,12 +120,16 @@ pub async fn restore(trial: &Trial<'_>) -> Checked {
             let cut = writer.publish(&room, "kept").await? + 1;
             witnesses.push(Witness { room, subscription, cut });
         }
-        Ok((writer, reader, tokio::sync::Mutex::new(witnesses)))
+        let rooms = Rooms::create(sdk, &writer).await?;
+        Ok((writer, reader, tokio::sync::Mutex::new(witnesses), rooms))
     };
     let prepared = trial.each(prepare).await;
     trial.cluster.back_up().await?;
 
-    let lose = async |_: &Sdk, (writer, _, witnesses): &Prepared| {
+    let unfinished = RefCell::new(BTreeMap::new());
+    let lose = async |sdk: &Sdk, (writer, _, witnesses, rooms): &Prepared| {
+        let begun = rooms.begin(sdk, writer).await?;
+        unfinished.borrow_mut().insert(sdk.language.to_owned(), begun);
         for Witness { room, subscription, .. } in witnesses.lock().await.iter_mut() {
             // Both drivers see a member list that the restore takes back.
             writer.publish(room, "lost").await?;
@@ -141,27 +146,29 @@ pub async fn restore(trial: &Trial<'_>) -> Checked {
     trial.then(&prepared, lose).await;
     trial.cluster.restore().await?;
 
-    let go_on = async |sdk: &Sdk, (writer, reader, witnesses): &Prepared| {
+    let go_on = async |sdk: &Sdk, (writer, reader, witnesses, rooms): &Prepared| {
         for Witness { room, subscription, cut } in witnesses.lock().await.iter_mut() {
-            publish_after_restore(writer, room).await?;
-            same(&format!("the cut of {room}"), &subscription.item("cut").await?["sequence"], *cut)?;
+            publish_after_restore(sdk, writer, room, "new").await?;
+            same("the cut", subscription.item("cut").await?, json!({ "subject": room, "sequence": cut }))?;
             same("the message after the cut", text(&subscription.item("message").await?), "new")?;
             same(&format!("the messages of {room}"), texts(&reader.read(room).await?), ["kept", "new"])?;
             same(&format!("{room} as unibusctl reads it"), texts(&sdk.stored(room).await?), ["kept", "new"])?;
         }
-        Ok(())
+        let begun = unfinished.borrow_mut().remove(sdk.language).ok_or("found no work from before the restore")?;
+        rooms.finish(sdk, writer, begun).await
     };
     trial.then(&prepared, go_on).await;
     Ok(())
 }
 
 /// A language's writer, its reader and their rooms.
-type Prepared = (Driver, Driver, tokio::sync::Mutex<Vec<Witness>>);
+type Prepared = (Driver, Driver, tokio::sync::Mutex<Vec<Witness>>, Rooms);
 
-/// The first publish may fail, because the restored cluster has lost the state of its producer.
-async fn publish_after_restore(writer: &Driver, room: &str) -> Checked {
-    let publish = ops::publish_once(room, "new", "new");
-    if writer.begin(publish.clone()).end().await?.result.is_err() {
+/// The restored cluster has lost the state of the producer. Only in Rust must the program open a new publisher itself.
+pub async fn publish_after_restore(sdk: &Sdk<'_>, writer: &Driver, room: &str, body: &str) -> Checked {
+    let publish = ops::publish_once(room, "new", body);
+    if let Err(error) = writer.begin(publish.clone()).end().await?.result {
+        require(sdk.language == "rust", format!("the first publish after the restore has failed: {error}"))?;
         writer.call(publish).await?;
     }
     Ok(())

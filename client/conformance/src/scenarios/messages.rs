@@ -28,7 +28,11 @@ pub async fn messages(trial: &Trial<'_>) -> Checked {
     let read = async |sdk: &Sdk| {
         let driver = sdk.connect(sdk.person).await?;
         for (room, messages) in written.iter().flat_map(|(_, rooms)| rooms) {
-            same_list(&format!("the messages of {room}"), &driver.read(room).await?, messages)?;
+            let mut found = driver.read(room).await?;
+            for message in found.iter_mut().filter_map(Value::as_object_mut) {
+                message.remove("position").ok_or("a message has no position")?;
+            }
+            same_list(&format!("the messages of {room}"), &found, messages)?;
         }
         Ok(())
     };

@@ -7,10 +7,14 @@ mod access;
 mod errors;
 mod faults;
 mod files;
+mod keys;
 mod lines;
+mod locks;
 mod messages;
 mod requests;
 mod rooms;
+mod schedules;
+mod unfinished;
 mod workers;
 
 use futures::future::LocalBoxFuture;
@@ -66,6 +70,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("subscriptions", Quick, each messages::subscriptions, "Starts, filters and ephemeral rooms work"),
     scenario!("files", Quick, all files::files, "Everybody reads everybody's files"),
     scenario!("broken-files", Quick, each files::broken_files, "A failed download leaves nothing behind"),
+    scenario!("files-at-limit", Quick, each files::files_at_limit, "A file that retention cannot keep is refused"),
     scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
     scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
@@ -77,13 +82,30 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("bad-input", Quick, each errors::bad_input, "Bad input is refused, and harms no other message"),
     scenario!("endings", Quick, each errors::endings, "Cancelling, closing and exiting tell the truth"),
     scenario!("late-joiner", Quick, each access::late_joiner, "Earlier messages are unreadable unless shared"),
+    scenario!("late-history", Quick, each access::late_history, "A new member waits for the history, but not for long"),
     scenario!("removed-member", Quick, each access::removed_member, "A removed member reads nothing later"),
     scenario!("recreated-room", Quick, each rooms::recreated_room, "A room that is created again works at once"),
     scenario!("replaced-room", Quick, each rooms::replaced_room, "A plaintext successor gets no secret"),
+    scenario!("values", Quick, all keys::values, "Everybody reads everybody's keys in rooms of every kind"),
+    scenario!("conditions", Quick, each keys::conditions, "A failed condition names the revision, and keys expire"),
+    scenario!("watches", Quick, each keys::watches, "A watch has a snapshot and every change, and can be resumed"),
+    scenario!("large-snapshot", Quick, each keys::large_snapshot, "A snapshot of several pages is complete"),
+    scenario!("later-member", Quick, each keys::later_member, "A new member reads earlier values"),
+    scenario!("pending-key", Quick, all keys::pending_key, "An unreadable value is never reported as missing"),
+    scenario!("bad-state", Quick, each keys::bad_state, "Bad keys, locks and schedules are refused with their cause"),
+    // These precede the restore, after which no lock is granted for five minutes.
+    scenario!("locks", Quick, all locks::locks, "A lock has one holder, tokens rise, and a stale fence is refused"),
+    scenario!("election", Quick, each locks::election, "Closing hands a lock on, and a cancelled wait never gets it"),
+    scenario!("broken-lock", Quick, each locks::broken_lock, "The holder of a broken lock is told"),
+    scenario!("dead-holder", Full, each locks::dead_holder, "A lock is renewed while its holder lives, and no longer"),
+    scenario!("schedules", Quick, all schedules::schedules, "Everybody reads everybody's scheduled messages"),
+    scenario!("periods", Quick, each schedules::periods, "A schedule repeats until it is removed"),
+    scenario!("calendars", Quick, each schedules::calendars, "Cron expressions and zones mean the same everywhere"),
     scenario!("killed-nodes", Quick, all faults::killed_nodes, "Killed nodes lose, repeat and reorder nothing"),
     scenario!("stopped-nodes", Quick, all faults::stopped_nodes, "Frozen nodes lose, repeat and reorder nothing"),
     scenario!("revocation", Quick, each access::revocation, "A revoked user's calls end with an error"),
     scenario!("replicas", Quick, each access::replicas, "Replicas with empty disks share one identity"),
+    scenario!("letters", Quick, each access::room_with_letters, "A filter outlasts a room that needs a disk"),
     scenario!("restore", Quick, all faults::restore, "Running programs are told of a restore, and go on"),
     scenario!("distance", Full, all lines::distance, "Everything works 150 ms from the nodes, without waiting in turn"),
     scenario!("slow-line", Full, all lines::slow_line, "Large messages cross a line of 1 Mbit/s once"),

@@ -18,7 +18,8 @@ func answer(ctx context.Context, m *unibus.Message) error {
 		return err
 	}
 	// The id keeps a job that is delivered twice from being answered twice.
-	_, err = m.Reply(ctx, []byte("pong"), unibus.ID(fmt.Sprint("pong-", m.Sequence)))
+	id := fmt.Sprintf("pong-%d-%d", m.Sequence, m.Time.UnixMilli())
+	_, err = m.Reply(ctx, []byte("pong"), unibus.ID(id))
 	return err
 }
 

@@ -65,7 +65,7 @@ func (k *Keys) deriveKeyring(terms *v1.KeyringTerms) (*keyring, error) {
 // unlock verifies a keyring, and derives its secret or takes it from the first good wrap.
 func (k *Keys) unlock(stored *v1.StoredKeyring) (*keyring, Refusal) {
 	content := &v1.Keyring{}
-	if signed.Peek(stored.Keyring, content) != nil || proto.Size(stored.Keyring) > keyringBytesMax {
+	if signed.Peek(stored.GetKeyring(), content) != nil || proto.Size(stored.Keyring) > keyringBytesMax {
 		return nil, BadCert
 	}
 	terms := content.Terms
@@ -199,10 +199,18 @@ func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
 				wraps = append(wraps, k.wraps(ring, recipients)...)
 			}
 		}
-		for part := range slices.Chunk(wraps, wrapsPerRequest) {
-			if _, err := service.AddWraps(ctx, &v1.AddWrapsRequest{Room: request.Room, Wraps: part}); err != nil {
-				return err
-			}
+		if err := k.addWraps(ctx, room, wraps); err != nil {
+			return err
 		}
 	}
+}
+
+func (k *Keys) addWraps(ctx context.Context, room string, wraps []*v1.Wrap) error {
+	for part := range slices.Chunk(wraps, wrapsPerRequest) {
+		request := &v1.AddWrapsRequest{Room: names.ByID(room), Wraps: part}
+		if _, err := v1.NewKeyringServiceClient(k.conn).AddWraps(ctx, request); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -52,6 +52,8 @@ type roomState struct {
 	updating chan struct{}
 	// roster agrees with the pins and the trust file. It is nil before the first update and after a contradiction.
 	roster atomic.Pointer[roster]
+	// bases is nil until the room's state is opened.
+	bases atomic.Pointer[Bases]
 }
 
 // New returns the keys of a device. It refuses a cluster that the trust file does not name.
@@ -154,6 +156,14 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 		}
 	}
 	return nil, keepsChanging(room)
+}
+
+// knownRoster returns the roster that this device has verified, and reads it only if there is none.
+func (k *Keys) knownRoster(ctx context.Context, room string) (*roster, error) {
+	if known := k.state(room).roster.Load(); known != nil {
+		return known, nil
+	}
+	return k.refresh(ctx, room, nil)
 }
 
 func keepsChanging(room string) error {
@@ -359,7 +369,8 @@ func (k *Keys) isReplaced(ctx context.Context, subject, old, successor string) (
 	return len(pin.Anchors) > 0 && len(pin.Anchors.release(notices)) == 0, err
 }
 
-// NoteChange records a roster event that this device has made itself, so that no node can hide it later.
+// NoteChange records a roster event that this device has made itself, so that no node can hide it later. Without
+// an entry, it only reads the new events.
 func (k *Keys) NoteChange(ctx context.Context, room string, entry *v1.RosterEntry) error {
 	_, err := k.refresh(ctx, room, entry)
 	return err

@@ -20,11 +20,17 @@ import (
 
 // A reader's memory stays within these limits, which are those of the Rust SDK.
 const (
-	keyringsMax = 1024
 	sessionsMax = 4096
 	seenMax     = 250_000
-	// fetchAgain is the pause before a keyring that did not open is fetched again.
-	fetchAgain = time.Second
+)
+
+const (
+	// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long
+	// for it, once for each membership, and looks for it at this interval.
+	historyWait     = 5 * time.Second
+	historyInterval = 100 * time.Millisecond
+	// A membership counts as new up to this age: the wait, and ten seconds for clocks that differ.
+	newMemberMs = 15_000
 )
 
 // UnverifiedHeader marks the message of a guest whose user key this device does not know.
@@ -60,15 +66,15 @@ type Reader struct {
 	keys  *Keys
 	rooms map[string]*readRoom
 
-	keyrings map[hash]*keyring
-	absent   map[hash]time.Time
+	keyrings *keyringCache
 	// sessions are named by their id and their device, because any member can put another's id into a ticket.
 	sessions   map[string]*session
 	order      []string
 	seen       int
 	hasDropped bool
 
-	runs runs
+	runs    runs
+	firings firings
 }
 
 type readRoom struct {
@@ -78,6 +84,9 @@ type readRoom struct {
 	// The reader has passed all entries from readFrom to readTo.
 	readFrom uint64
 	readTo   uint64
+	// The reader waits for the history of the membership awaited until awaitedUntil.
+	awaited      hash
+	awaitedUntil time.Time
 }
 
 func (room *readRoom) pass(sequence uint64) {
@@ -106,8 +115,7 @@ func (k *Keys) NewReader() *Reader {
 	return &Reader{
 		keys:     k,
 		rooms:    map[string]*readRoom{},
-		keyrings: map[hash]*keyring{},
-		absent:   map[hash]time.Time{},
+		keyrings: k.newKeyringCache(),
 		sessions: map[string]*session{},
 	}
 }
@@ -176,6 +184,8 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 		refusal = Misbound
 	case room.protection == Plaintext:
 		opened.Body = e.Message.Body
+	case isFiring(e):
+		refusal, err = r.openFiring(ctx, room, e, &opened)
 	case room.protection == Signed:
 		refusal, err = r.verifySigned(ctx, room, e)
 		if refusal == "" && err == nil {
@@ -200,12 +210,13 @@ func parseSealed(body []byte) *v1.SealedBody {
 	return sealed
 }
 
-// withRoster runs a check, and repeats it with a fresh roster if a change of members could explain its refusal.
+// withRoster runs a check, and repeats it with a fresh roster if a change of members or a restore could explain its
+// refusal.
 func (r *Reader) withRoster(
 	ctx context.Context, room *readRoom, e Entry, check func(*roster) Refusal,
 ) (Refusal, error) {
 	if known := room.state.roster.Load(); known != nil {
-		if refusal := check(known); refusal != BadCert && refusal != GhostSender && refusal != Forked {
+		if refusal := check(known); !slices.Contains([]Refusal{BadCert, GhostSender, Forked, Replay}, refusal) {
 			return refusal, nil
 		}
 	}
@@ -251,8 +262,12 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 		opened.Unreadable = r.refuse(e, KeyPending)
 		opened.Unreadable.Message += ", which travels in letters that the Go SDK does not read"
 		opened.Unreadable.Remedy = "upgrade the sender, and run: unibusctl room update " + e.Subject + " --keyrings"
+		if known := room.state.roster.Load(); known != nil && known.usesKeyrings() {
+			opened.Unreadable.Remedy = "the sender is older than 0.2, or the room had no keyrings then; read the " +
+				"message with unibusctl, upgrade such a sender, and have the message published again"
+		}
 	} else if refusal == KeyPending {
-		if refusal, err = r.loadSession(ctx, name, e, sealed); refusal == "" && err == nil {
+		if refusal, err = r.loadSession(ctx, name, room, e, sealed); refusal == "" && err == nil {
 			refusal, err = r.withRoster(ctx, room, e, open)
 		}
 	}
@@ -361,8 +376,22 @@ func bodyOf(content *v1.SealedContent, attached []byte) ([]byte, Refusal) {
 }
 
 // loadSession takes the key of a message's session from its ticket.
-func (r *Reader) loadSession(ctx context.Context, name string, e Entry, sealed *v1.SealedBody) (Refusal, error) {
+func (r *Reader) loadSession(
+	ctx context.Context, name string, room *readRoom, e Entry, sealed *v1.SealedBody,
+) (Refusal, error) {
 	ring, ticket, refusal, err := r.findTicket(ctx, e.Room, sealed)
+	for refusal == KeyPending {
+		if isAwaited, err := r.awaitsHistory(ctx, room, e, sealed); !isAwaited {
+			return refusal, err
+		}
+		select {
+		case <-time.After(historyInterval):
+		case <-ctx.Done():
+			return "", fault.Ended(ctx)
+		}
+		r.keyrings.retry(sealed.KeyringId)
+		ring, ticket, refusal, err = r.findTicket(ctx, e.Room, sealed)
+	}
 	if refusal != "" || err != nil {
 		return refusal, err
 	}
@@ -387,6 +416,35 @@ func (r *Reader) loadSession(ctx context.Context, name string, e Entry, sealed *
 	return "", nil
 }
 
+// awaitsHistory reports whether the admin who has just added this user may still be sharing the keyring of a message.
+func (r *Reader) awaitsHistory(ctx context.Context, room *readRoom, e Entry, sealed *v1.SealedBody) (bool, error) {
+	own := r.keys.identity.Device.User
+	known := room.state.roster.Load()
+	if known == nil || !known.policy.ShareHistory || !known.stateAt(e.place()).shares {
+		return false, nil
+	}
+	// A user who returns to a room gets its earlier messages before the event that has added them again.
+	hasLeft := len(known.standings[own]) > 0 && known.current(own).role == noRole
+	if hasLeft || sealed.Epoch > known.epoch() {
+		var err error
+		if known, err = r.keys.refresh(ctx, e.Room, nil); err != nil {
+			return false, err
+		}
+	}
+
+	member := known.current(own)
+	joined := known.events[known.heights[member.membership]]
+	ageMs := max(nowMs(), joined.createdMs) - min(nowMs(), joined.createdMs)
+	if member.role == noRole || e.place() > joined.sequence || ageMs > newMemberMs {
+		return false, nil
+	}
+	if room.awaited != member.membership {
+		room.awaited = member.membership
+		room.awaitedUntil = time.Now().Add(historyWait)
+	}
+	return time.Now().Before(room.awaitedUntil), nil
+}
+
 func (r *Reader) forgetOldest() {
 	for len(r.order) > sessionsMax || r.seen > seenMax {
 		r.seen -= len(r.sessions[r.order[0]].seen)
@@ -399,57 +457,13 @@ func (r *Reader) forgetOldest() {
 func (r *Reader) findTicket(
 	ctx context.Context, room string, sealed *v1.SealedBody,
 ) (ring *keyring, ticket []byte, refusal Refusal, err error) {
-	id := signed.HashOf(sealed.KeyringId)
-	ring = r.keyrings[id]
-	switch {
-	case id == hash{}:
-		return nil, nil, BadCert, nil
-	case ring != nil && len(sealed.Ticket) > 0:
-		return ring, sealed.Ticket, "", nil
-	case time.Since(r.absent[id]) < fetchAgain:
-		return nil, nil, KeyPending, nil
+	if len(sealed.Ticket) > 0 {
+		ring, _, refusal, err = r.keyrings.find(ctx, room, sealed.KeyringId, nil)
+		return ring, sealed.Ticket, refusal, err
 	}
-
-	request := &v1.GetKeyringRequest{Room: names.ByID(room), KeyringId: id[:]}
-	if len(sealed.Ticket) == 0 {
-		request.SessionId = sealed.SessionId
-	}
-	answer, err := v1.NewKeyringServiceClient(r.keys.conn).GetKeyring(ctx, request)
-	switch {
-	case err != nil:
-		return nil, nil, "", err
-	case ring != nil:
-	case answer.Keyring == nil:
-		refusal = KeyPending
-	case signed.Sum(answer.Keyring.Keyring.GetPayload()) != id:
-		refusal = BadCert
-	default:
-		ring, refusal = r.keys.unlock(answer.Keyring)
-	}
-	if refusal == KeyPending {
-		putBounded(r.absent, id, time.Now())
-	}
-	if refusal != "" {
-		return nil, nil, refusal, nil
-	}
-
-	putBounded(r.keyrings, id, ring)
-	if ticket = sealed.Ticket; len(ticket) == 0 {
-		ticket = answer.Ticket
-	}
-	if len(ticket) == 0 {
+	ring, ticket, refusal, err = r.keyrings.find(ctx, room, sealed.KeyringId, sealed.SessionId)
+	if ring != nil && len(ticket) == 0 {
 		refusal = KeyPending
 	}
-	return ring, ticket, refusal, nil
-}
-
-// putBounded drops an arbitrary entry of a full map.
-func putBounded[T any](entries map[hash]T, id hash, value T) {
-	for other := range entries {
-		if len(entries) < keyringsMax {
-			break
-		}
-		delete(entries, other)
-	}
-	entries[id] = value
+	return ring, ticket, refusal, err
 }

@@ -36,15 +36,48 @@ var explanations = map[Refusal]string{
 	Stale:        "it was sent minutes ago by its sender's clock, or before the members changed",
 }
 
+// because returns the error for something that cannot be read.
+func (r Refusal) because(what, why string) *fault.Error {
+	err := fault.New(fault.Corrupt, "%s cannot be read: %s", what, why)
+	err.Refusal = string(r)
+	if r == KeyPending {
+		err.Code = fault.Forbidden
+		err.Retry = fault.AfterRepair
+	}
+	return err
+}
+
+func describe(e Entry) string {
+	return fmt.Sprintf("message %d of %s from %s", e.Sequence, e.Subject, e.Message.GetUser())
+}
+
 func (r *Reader) refuse(e Entry, refusal Refusal) *fault.Error {
-	const problem = "message %d of %s from %s cannot be read: %s"
-	err := fault.New(fault.Corrupt, problem, e.Sequence, e.Subject, e.Message.GetUser(), explanations[refusal])
-	err.Refusal = string(refusal)
+	err := refusal.because(describe(e), explanations[refusal])
 	if refusal == KeyPending {
 		const remedy = "a message from before your membership stays unreadable unless the room shares its history; " +
 			"otherwise a member who can read it can run: unibusctl room member share %s %s"
-		err.Code = fault.Forbidden
 		err.Remedy = fmt.Sprintf(remedy, e.Subject, r.keys.identity.Device.User)
 	}
 	return err
+}
+
+func shareRemedy(subject string) string {
+	return "ask a member who can read it to run: unibusctl kv share " + subject
+}
+
+// OfEntry returns the error for a key, a lock or a schedule that cannot be read.
+func (r Refusal) OfEntry(entry, subject string) *fault.Error {
+	what := fmt.Sprintf("%s in room %s exists, but", entry, subject)
+	err := r.because(what, explanations[r])
+	switch r {
+	case KeyPending:
+		return fault.Advise(err, shareRemedy(subject))
+	case NotEncrypted:
+		return fault.Advise(err, "if it was written before the room was encrypted, write it again")
+	case Rollback:
+		const remedy = "if the cluster was restored, write the key again, or call State.AcceptOlder; " +
+			"otherwise a node is faulty or compromised, so tell the cluster's admins"
+		return fault.Advise(r.because(what, "this device has seen a newer value"), remedy)
+	}
+	return fault.Advise(err, "write it again; if no member has written it like this, tell the cluster's admins")
 }

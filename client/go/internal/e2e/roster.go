@@ -43,6 +43,8 @@ type standing struct {
 type event struct {
 	hash     hash
 	sequence uint64
+	// createdMs is the time by the signer's clock.
+	createdMs uint64
 	// epoch does not count the bumps.
 	epoch  uint64
 	guests bool
@@ -352,6 +354,7 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 	}
 	next.hash = signed.Sum(entry.Event.Payload)
 	next.sequence = entry.Sequence
+	next.createdMs = e.CreatedMs
 
 	switch e.Op {
 	case v1.RosterOp_ROSTER_OP_CREATE:

@@ -24,24 +24,17 @@ const (
 	// A body of this size is encrypted faster beside the Megolm message than inside it.
 	attachedBytesMin  = 2 << 10
 	devicesPerRequest = 250
-	// A writer looks this often for a removal that another process of its device has pinned.
-	comparePinsEveryMs = 1000
 )
 
 // Writer encrypts the messages of one publisher under a keyring. Its Megolm session exists only in memory. It is not
 // safe for concurrent use.
 type Writer struct {
-	keys     *Keys
-	state    *roomState
-	audience *audience
-	ring     *keyring
+	*ownKeyring
 
 	session *olm.Outbound
 	ticket  []byte
-	untilMs uint64
 	// hasLetters is set if some reader runs a client without keyrings.
 	hasLetters bool
-	comparedMs uint64
 
 	storedIndex    uint32
 	storedSequence uint64
@@ -49,48 +42,19 @@ type Writer struct {
 
 // NewWriter verifies the readers of a room, stores this device's keyring for them, and starts a session.
 func (k *Keys) NewWriter(ctx context.Context, room string) (*Writer, error) {
-	w := &Writer{keys: k, state: k.state(room), comparedMs: nowMs()}
 	for range AttemptsMax {
-		var err error
-		if w.audience, err = k.readAudience(ctx, room); err != nil {
+		own, err := k.newOwnKeyring(ctx, room, false)
+		if err != nil {
 			return nil, err
 		}
-		if !w.audience.roster.usesKeyrings() {
-			return nil, NoKeyrings(w.audience.roster.subject)
-		}
-		if w.ring, err = k.deriveKeyring(w.audience.terms); err != nil {
-			return nil, err
-		}
-		if err = w.putKeyring(ctx); err == nil {
+		if err = own.put(ctx); err == nil {
+			w := &Writer{ownKeyring: own}
 			return w, w.startSession(ctx)
 		} else if !errors.Is(err, fault.EpochStale) {
 			return nil, err
 		}
 	}
 	return nil, keepsChanging(room)
-}
-
-func (w *Writer) putKeyring(ctx context.Context) error {
-	if signed.HashOf(w.audience.stored) == w.ring.id {
-		return nil
-	}
-	rest := slices.DeleteFunc(slices.Clone(w.audience.recipients), w.isOwn)
-	for {
-		count := min(len(rest), wrapsPerRequest)
-		_, err := v1.NewKeyringServiceClient(w.keys.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
-			Keyring: w.ring.document,
-			Actor:   w.keys.proof,
-			Wraps:   w.keys.wraps(w.ring, rest[:count]),
-			HasMore: count < len(rest),
-		})
-		if rest = rest[count:]; err != nil || len(rest) == 0 {
-			return err
-		}
-	}
-}
-
-func (w *Writer) isOwn(to recipient) bool {
-	return bytes.Equal(to.name.DeviceId, w.keys.identity.Device.DeviceId)
 }
 
 func (w *Writer) startSession(ctx context.Context) (err error) {
@@ -110,12 +74,9 @@ func (w *Writer) startSession(ctx context.Context) (err error) {
 	}, w.keys.identity.Signer)}
 	w.ticket = w.ring.ticket(w.session.ID, key)
 
-	w.untilMs = nowMs() + sessionAgeMaxMs
+	w.untilMs = min(w.untilMs, nowMs()+sessionAgeMaxMs)
 	var byLetter []recipient
 	for _, to := range w.audience.recipients {
-		if expiry := to.bundle.GetExpiresMs(); expiry > 0 {
-			w.untilMs = min(w.untilMs, expiry)
-		}
 		if to.needsLetters {
 			byLetter = append(byLetter, to)
 		}
@@ -173,23 +134,8 @@ func (w *Writer) sendLetters(ctx context.Context, recipients []recipient, key *v
 	return err
 }
 
-// IsCurrent reports whether the writer may encrypt more messages. Nodes reject an outdated keyring, but the writer
-// does not rely on that: it also gives up once this device has seen a later roster.
-func (w *Writer) IsCurrent() bool {
-	made := w.audience.roster
-	now := nowMs()
-	if now-w.comparedMs >= comparePinsEveryMs {
-		w.comparedMs = now
-		var pin roomPin
-		_, err := w.keys.pins.load(roomRecord(made.room), &pin)
-		if err != nil || pin.Anchors.pin().Hash != made.anchor {
-			w.untilMs = 0
-		}
-	}
-	r := w.state.roster.Load()
-	return r != nil && r.head() == made.head() && r.epoch() == made.epoch() && r.history == made.history &&
-		now < w.untilMs && w.session.Index() < sessionMessagesMax
-}
+// IsCurrent reports whether the writer may encrypt more messages.
+func (w *Writer) IsCurrent() bool { return w.isCurrent() && w.session.Index() < sessionMessagesMax }
 
 // Seal encrypts a body, and returns it with its index in the session.
 func (w *Writer) Seal(headers []*v1.Header, body []byte) ([]byte, uint32, error) {

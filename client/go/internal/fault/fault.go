@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -44,6 +45,10 @@ const (
 	Corrupt          Code = "CORRUPT"
 	Internal         Code = "INTERNAL"
 	Cancelled        Code = "CANCELLED"
+	NotFound         Code = "NOT_FOUND"
+	ConditionFailed  Code = "CONDITION_FAILED"
+	LockHeld         Code = "LOCK_HELD"
+	LockLost         Code = "LOCK_LOST"
 )
 
 // Retry says whether a call may be repeated.
@@ -74,8 +79,10 @@ type Error struct {
 	Happened Happened
 	// Remedy says what a person can do about the error.
 	Remedy string
-	// Refusal is the reason why one message cannot be read, such as "KEY_PENDING". It is empty for other errors.
+	// Refusal is the reason why one message or value cannot be read, such as "KEY_PENDING". It is otherwise empty.
 	Refusal string
+	// Revision is the entry's current revision after CONDITION_FAILED, and the holder's token after LOCK_HELD.
+	Revision uint64
 	// RetryAfter is the pause that a node has asked for.
 	RetryAfter time.Duration
 
@@ -93,6 +100,7 @@ func (e *Error) Unwrap() error { return e.cause }
 const (
 	checkNodes = "check the nodes with `unibusctl status`, then retry"
 	wait       = "wait a moment, then retry"
+	sameID     = " with the same id"
 )
 
 var advice = map[Code]struct {
@@ -123,10 +131,14 @@ var advice = map[Code]struct {
 	NoLeader:         {Safe, checkNodes},
 	Draining:         {Safe, wait},
 	Unreachable:      {Safe, "check that the nodes are running, and that their addresses are correct"},
-	OutcomeUnknown:   {SameID, checkNodes + " with the same id"},
+	OutcomeUnknown:   {SameID, checkNodes + sameID},
 	Corrupt:          {Never, "a node is faulty or compromised, or has lost data; tell the cluster's admins"},
-	Internal:         {SameID, checkNodes + " with the same id"},
+	Internal:         {SameID, checkNodes + sameID},
 	Cancelled:        {Safe, "repeat the call with a context that lasts longer"},
+	NotFound:         {Never, "check the name"},
+	ConditionFailed:  {AfterRepair, "read it again, and write with its current revision"},
+	LockHeld:         {AfterRepair, "wait longer, or try again later"},
+	LockLost:         {Never, "stop the work that the lock guards, and acquire it again"},
 }
 
 // New returns an error with the usual advice for its code.
@@ -170,6 +182,20 @@ func Uncertain(err error) *Error {
 	e.Happened = Unknown
 	if e.Retry == Safe {
 		e.Retry = SameID
+	}
+	return &e
+}
+
+// Harmless returns a copy of err for a call that has changed nothing, even if it has reached a node.
+func Harmless(err error) *Error {
+	e := *Of(err)
+	e.Happened = No
+	if e.Code == OutcomeUnknown {
+		e.Code = Unreachable
+	}
+	if e.Retry == SameID {
+		e.Retry = Safe
+		e.Remedy = strings.TrimSuffix(e.Remedy, sameID)
 	}
 	return &e
 }

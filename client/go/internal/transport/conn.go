@@ -19,7 +19,6 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/fault"
 	"unibus/internal/signed"
-	v1 "unibus/v1"
 )
 
 const (
@@ -77,7 +76,7 @@ func Dial(
 
 	err := error(fault.New(fault.Invalid, "connect: found no usable address, expected host:port"))
 	if len(c.nodes) > 0 {
-		err = c.retry(ctx, func() error {
+		err = c.retry(ctx, patience, func() error {
 			_, err := c.authorize(ctx, c.pick(0))
 			return err
 		})
@@ -190,8 +189,8 @@ func (b *Backoff) Pause(ctx context.Context, after error) error {
 	}
 }
 
-func (c *Conn) retry(ctx context.Context, attempt func() error) error {
-	deadline := time.Now().Add(c.Patience)
+func (c *Conn) retry(ctx context.Context, patience time.Duration, attempt func() error) error {
+	deadline := time.Now().Add(patience)
 	var backoff Backoff
 	mayHaveHappened := false
 	for {
@@ -212,12 +211,27 @@ func (c *Conn) retry(ctx context.Context, attempt func() error) error {
 	}
 }
 
+// Route is an option of a unary call.
+type Route struct {
+	grpc.EmptyCallOption
+	// Leader is the node to try first, or 0.
+	Leader uint64
+	// Patience is the time for which the call is retried.
+	Patience time.Duration
+}
+
 // Invoke makes a unary call, and repeats it at other nodes while it fails for a transient reason.
 func (c *Conn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
 	ctx, cancel := c.Bind(ctx)
 	defer cancel(nil)
-	return c.retry(ctx, func() error {
-		n := c.pick(0)
+	route := Route{Patience: c.Patience}
+	for _, option := range options {
+		if given, isRoute := option.(Route); isRoute {
+			route = given
+		}
+	}
+	return c.retry(ctx, route.Patience, func() error {
+		n := c.pick(route.Leader)
 		held, err := c.authorize(ctx, n)
 		if err != nil {
 			return err
@@ -237,8 +251,8 @@ func (n *node) call(ctx context.Context, method string, request, response any, o
 	switch request := request.(type) {
 	case interface{ GetWaitMs() uint64 }:
 		limit += time.Duration(request.GetWaitMs()) * time.Millisecond
-	case *v1.ReadMailboxRequest:
-		limit += time.Duration(request.WaitMs) * time.Millisecond
+	case interface{ GetWaitMs() uint32 }:
+		limit += time.Duration(request.GetWaitMs()) * time.Millisecond
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -256,7 +270,7 @@ func (n *node) call(ctx context.Context, method string, request, response any, o
 func (c *Conn) NewStream(
 	ctx context.Context, description *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (stream grpc.ClientStream, err error) {
-	err = c.retry(ctx, func() error {
+	err = c.retry(ctx, c.Patience, func() error {
 		n := c.pick(0)
 		held, err := c.authorize(ctx, n)
 		if err != nil {

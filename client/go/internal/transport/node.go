@@ -27,6 +27,10 @@ const (
 	attemptMax = 2 * time.Minute
 	// The largest batch has 4 MiB, and its envelope a little more.
 	responseBytesMax = 5 << 20
+	// The windows are those of the nodes and the other SDKs: a stream carries 110 Mbit/s over a round trip of 300 ms.
+	// They are fixed, because gRPC would otherwise measure the line with a ping after nearly every answer.
+	streamWindowBytes     = 4 << 20
+	connectionWindowBytes = 8 << 20
 )
 
 // epoch is the origin of the monotonic times in atomic variables.
@@ -70,6 +74,8 @@ func newNode(address string, config *tls.Config, extra []grpc.DialOption) (*node
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 10 * time.Second}),
 		// A ping waits behind the data of a slow line, so its timeout is long. Calls notice silence much earlier.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: time.Minute}),
+		grpc.WithStaticStreamWindowSize(streamWindowBytes),
+		grpc.WithStaticConnWindowSize(connectionWindowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
 	}, extra...)
 

@@ -12,26 +12,38 @@ from typing import TYPE_CHECKING
 
 from . import sync
 from ._async_bus import Bus, Consumer, Room, Subscription, connect
+from ._async_state import Lock, State, Watch
 from ._errors import Cut, DeadLetter, Error
+from ._state import Change, Entry, Fence, Removed, Schedule, Snapshot, Written
 from ._values import Ack, File, Job, Member, Message, Reply, StoredFile
 
 __all__ = [
     "Ack",
     "Bus",
+    "Change",
     "Client",
     "Consumer",
     "Cut",
     "DeadLetter",
+    "Entry",
     "Error",
+    "Fence",
     "File",
     "Job",
+    "Lock",
     "Member",
     "Message",
+    "Removed",
     "Reply",
     "Room",
+    "Schedule",
+    "Snapshot",
+    "State",
     "StoredFile",
     "Subscription",
     "UnibusError",
+    "Watch",
+    "Written",
     "connect",
     "sync",
 ]

@@ -9,6 +9,7 @@ from typing import Any, final
 
 from . import _files, _requests
 from ._async_connection import Connection, Items, run_handlers
+from ._async_state import State
 from ._engine import CLEANUP_TIMEOUT, Fields
 from ._errors import Error, log
 from ._files import PathOrFile
@@ -80,9 +81,12 @@ class Bus:
         fields, _ = await self._connection.call(encode("list_rooms", filter=filter))
         return [Room(self, room) for room in fields["rooms"]]
 
-    def messages(self, filter: str, *, start: Start = "latest", until_end: bool = False) -> Subscription:
-        """Subscribes to all rooms that match a filter. With `until_end`, iteration ends after the stored messages."""
-        return Subscription(Items(self._connection, _requests.subscribe(filter, start, until_end), has_credit=True))
+    def messages(
+        self, filter: str, *, start: Start = "latest", after: str | None = None, until_end: bool = False
+    ) -> Subscription:
+        """Subscribes to all rooms that match a filter, as `Room.messages` does. `after` allows no wildcard."""
+        request = _requests.subscribe(filter, start, after, until_end)
+        return Subscription(Items(self._connection, request, has_credit=True))
 
     def consumer(
         self,
@@ -102,10 +106,11 @@ class Bus:
         return Consumer(self._connection, _requests.consumer(filter, name, start, key, ack_wait, retry, deliveries_max))
 
     async def close(self, timeout: float = 10) -> None:
-        """Waits for the publishes in flight, and ends all other calls. Closing again does nothing.
+        """Waits for the publishes in flight, releases the locks, and ends all other calls.
 
         Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`, and otherwise the error of an
-        enqueued message whose answer nobody has asked for. The bus is closed in any case.
+        enqueued message whose answer nobody has asked for. The bus is closed in any case, and closing again waits for
+        the same result.
         """
         await self._connection.close(timeout)
 
@@ -161,9 +166,12 @@ class Room(BaseRoom):
         """
         return await self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body))
 
-    def messages(self, *, start: Start = "latest", until_end: bool = False) -> Subscription:
-        """Subscribes to the room. With `until_end`, iteration ends after the stored messages."""
-        request = _requests.subscribe(self.subject, start, until_end, self._to)
+    def messages(self, *, start: Start = "latest", after: str | None = None, until_end: bool = False) -> Subscription:
+        """Subscribes to the room. With `until_end`, iteration ends after the stored messages.
+
+        `after` takes the saved `position` of a message, and resumes behind it instead of at `start`.
+        """
+        request = _requests.subscribe(self.subject, start, after, until_end, self._to)
         return Subscription(Items(self._connection, request, has_credit=True))
 
     def consumer(
@@ -202,13 +210,16 @@ class Room(BaseRoom):
         await run_handlers(self._connection, self._serve(parallel, timeout), handler, stop, ready, is_worker=False)
 
     async def put_file(self, source: PathOrFile, *, name: str | None = None) -> StoredFile:
-        """Stores the content of a path or of an open binary file. `name` defaults to the last part of the path."""
+        """Stores the content of a path or of an open binary file. `name` defaults to the last part of the path.
+
+        After a failure, a seekable file is back where it was. Any other is consumed, so open it again for a retry.
+        """
         with (
-            _files.reading(source, name) as (file, stored_name),
+            _files.reading(source, name) as (content, stored_name),
             closing(Items(self._connection, encode("put_file", to=self._to, name=stored_name))) as upload,
         ):
             while await upload.next():
-                upload.stream.write(to_bytes(await asyncio.to_thread(file.read, _files.PIECE_BYTES)))
+                upload.stream.write(to_bytes(await asyncio.to_thread(content.read)))
             return StoredFile(**upload.stream.result)
 
     async def get_file(self, sequence: int, target: PathOrFile) -> File:
@@ -218,7 +229,7 @@ class Room(BaseRoom):
         """
         request = self._pinned("get_file", sequence=sequence)
         with (
-            closing(_files.Download(target)) as download,
+            _files.Download(target) as download,
             closing(Items(self._connection, request, has_credit=True)) as pieces,
         ):
             while piece := await pieces.next():
@@ -226,13 +237,18 @@ class Room(BaseRoom):
             await asyncio.to_thread(download.keep)
             return File(**pieces.stream.result)
 
+    async def state(self) -> State:
+        """Opens the keys, locks and schedules of a stored room. Keep the result for further calls."""
+        await self._connection.call(encode("state_open", to=self._to))
+        return State(self._connection, self._to)
+
     async def members(self) -> list[Member]:
         """Returns the members of the room."""
         fields, _ = await self._connection.call(self._pinned("members"))
         return [Member(**member) for member in fields["members"]]
 
     async def add_member(self, user: str, role: Role = "member") -> None:
-        """Adds a user, who also gets the room's history if the room shares it."""
+        """Adds a user, who also gets the room's history if the room shares it. Repeating the call completes it."""
         await self._connection.call(self._pinned("add_member", user=user, role=role))
 
     async def remove_member(self, user: str) -> None:
@@ -300,6 +316,7 @@ class Consumer:
 
         A handler that returns acknowledges its job. If it raises or exceeds `timeout`, the job is retried, and
         `DeadLetter` gives the job up. After `stop` is set, the running handlers finish and the call returns.
+        `until_empty` waits for retries before it returns, and raises if a job that cannot be decrypted is left.
         Cancelling the call cancels the handlers, whose jobs are delivered again.
         """
         request = _requests.work(self._fields, parallel, timeout, until_empty)

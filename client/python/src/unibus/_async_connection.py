@@ -9,7 +9,7 @@ from typing import Any
 
 from . import _requests, _tasks
 from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, Unseen, log
+from ._errors import Error, Unseen, log, still_closing
 from ._values import Ack
 
 
@@ -20,6 +20,7 @@ class Connection:
         self.loop = asyncio.get_running_loop()
         self.engine = Engine()
         self.unseen = Unseen()
+        self._closing: asyncio.Future[Frame] | None = None
         self._weight = 0
         self._waiting: deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]] = deque()
         self._descriptor = self.engine.descriptor()
@@ -44,9 +45,6 @@ class Connection:
     async def call(self, request: bytes, body: bytes = b"") -> Item:
         """Makes a call that has one result."""
         self.check()
-        return await self._call(request, body)
-
-    async def _call(self, request: bytes, body: bytes = b"") -> Item:
         answer = Answer(self.loop)
         call = self.engine.begin(answer, request, body)
         try:
@@ -80,22 +78,36 @@ class Connection:
 
     async def close(self, timeout: float) -> None:
         request = _requests.close(timeout)
-        if self.engine.is_closed or self.engine.is_inherited():
+        if self.engine.is_inherited() or (self.engine.is_closed and self._closing is None):
             return
-        if self.loop.is_closed():
+        if self._closing is None and self.loop.is_closed():
             self.engine.warn_of_unanswered()
             self.engine.stop()
             return
 
-        self.check_loop()
+        if self._closing is None:
+            self.check_loop()
+            answer = Answer(self.loop)
+            self._closing = answer.future
+            await self._flush(request, answer)
+        elif not self._closing.done():
+            self.check_loop()
+            await asyncio.wait([self._closing], timeout=timeout)
+        if not self._closing.done():
+            raise still_closing()
+        fields_of(*self._closing.result()[:2])
+        self.unseen.check()
+
+    async def _flush(self, request: bytes, answer: "Answer") -> None:
         self.engine.is_closed = True
         try:
             while self._waiting:
                 self._admit()
-            await self._call(request)
+            self.engine.begin(answer, request)
+            # Unlike a plain `await`, this leaves the future to other callers of `close` if it is cancelled.
+            await asyncio.wait([answer.future])
         finally:
             self.stop()
-        self.unseen.check()
 
     def stop(self) -> None:
         """Ends all calls at once."""

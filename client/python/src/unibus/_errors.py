@@ -1,5 +1,6 @@
 """The exceptions of the package, and its log."""
 
+import copy
 import logging
 from typing import Literal
 
@@ -19,7 +20,9 @@ class Error(Exception):
     remedy: str | None
     """Advice for a person, unless the message has it."""
     refusal: str | None
-    """The reason why a message cannot be decrypted, if the error is about one."""
+    """The reason why a message or value cannot be decrypted, if the error is about one."""
+    revision: int | None
+    """For `CONDITION_FAILED`: the entry's current revision, or 0 if it is absent."""
 
     def __init__(
         self,
@@ -29,6 +32,7 @@ class Error(Exception):
         happened: Literal["none", "unknown"] = "none",
         remedy: str | None = None,
         refusal: str | None = None,
+        revision: int | None = None,
     ) -> None:
         super().__init__(code, message)
         self.code = code
@@ -37,6 +41,7 @@ class Error(Exception):
         self.happened = happened
         self.remedy = remedy
         self.refusal = refusal
+        self.revision = revision
 
     def __str__(self) -> str:
         text = f"{self.message} [{self.code}]"
@@ -48,13 +53,16 @@ class Cut(Error):
 
     sequence: int
     """The sequence at which the room continues."""
+    subject: str
+    """The subject of the room."""
 
-    def __init__(self, sequence: int, message: str) -> None:
+    def __init__(self, sequence: int, message: str, subject: str = "") -> None:
         remedy = "discard what you derived from the lost messages, and iterate over the same subscription again"
         super().__init__("OUT_OF_RANGE", message, "after_repair", remedy=remedy)
         # Unpickling passes these to the constructor.
-        self.args = (sequence, message)
+        self.args = (sequence, message, subject)
         self.sequence = sequence
+        self.subject = subject
 
 
 class DeadLetter(Exception):
@@ -72,6 +80,7 @@ class Unseen:
         self._added = 0
         self._removed = 0
         self._first: Error | None = None
+        self._reported: Error | None = None
 
     def add(self, error: Error) -> None:
         if self._added <= self._removed:
@@ -83,14 +92,22 @@ class Unseen:
 
     def check(self) -> None:
         count = self._added - self._removed
-        if count > 0 and (first := self._first) is not None:
+        if self._reported is None and count > 0 and (first := self._first) is not None:
             message = f"close: {count} of the enqueued messages failed, for example with: {first.message}"
-            raise Error(first.code, message, first.retry, "unknown", first.remedy)
+            self._reported = Error(first.code, message, first.retry, "unknown", first.remedy)
+        if self._reported is not None:
+            raise copy.copy(self._reported)
 
 
 def closed() -> Error:
     """Returns the error of a call on a closed bus."""
     return Error("INVALID", "the bus is closed", remedy="connect again")
+
+
+def still_closing() -> Error:
+    """Returns the error of a `close` whose timeout is over before an earlier one has its result."""
+    message = "close: an earlier `close` still waits for messages, which may or may not be stored"
+    return Error("OUTCOME_UNKNOWN", message, "same_id", "unknown", "close the bus again to wait for the result")
 
 
 def unanswered() -> Error:

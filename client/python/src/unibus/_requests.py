@@ -55,9 +55,13 @@ def pairs(headers: Headers | None) -> list[tuple[str, str]]:
     return list(headers.items())
 
 
+def epoch_ms(time: datetime) -> int:
+    return max(0, (time.astimezone() - EPOCH) // timedelta(milliseconds=1))
+
+
 def position(start: Start) -> object:
     if isinstance(start, datetime):
-        return {"time_ms": max(0, (start.astimezone() - EPOCH) // timedelta(milliseconds=1))}
+        return {"time_ms": epoch_ms(start)}
     if isinstance(start, int) and start >= 0:
         return {"sequence": start}
     if start in ("earliest", "latest"):
@@ -78,8 +82,10 @@ def ensure_room(room: str, encrypted: bool, stored: bool, signed: bool, share_hi
     return encode("ensure_room", room=room, **policy)
 
 
-def subscribe(filter: str, start: Start, until_end: bool, pinned: Fields | None = None) -> bytes:
-    return encode("subscribe", filter=filter, start=position(start), until_end=until_end, pinned=pinned)
+def subscribe(filter: str, start: Start, after: str | None, until_end: bool, pinned: Fields | None = None) -> bytes:
+    if after is not None and not isinstance(after, str):
+        raise TypeError(f"after is of type {type(after).__name__}; expected the `position` of a message")
+    return encode("subscribe", filter=filter, start=position(start), after=after, until_end=until_end, pinned=pinned)
 
 
 def consumer(
@@ -137,9 +143,11 @@ class BaseRoom:
         if id is None and headers is None and ttl is None and reply_to is None:
             return self._plain_publish
         listed = pairs(headers)
+        question = None
         if reply_to is not None:
             listed = pairs(self._answering(reply_to) | dict(listed))
-        return encode("publish", to=self._to, id=id, headers=listed, ttl_ms=milliseconds("ttl", ttl))
+            question = reply_to.position
+        return encode("publish", to=self._to, id=id, headers=listed, ttl_ms=milliseconds("ttl", ttl), reply_to=question)
 
     def _answering(self, message: Message) -> dict[str, str]:
         if not isinstance(message, Message):

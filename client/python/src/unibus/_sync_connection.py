@@ -7,12 +7,13 @@ import inspect
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from . import _requests, _tasks
 from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, Unseen, log
+from ._errors import Error, Unseen, log, still_closing
 from ._values import Ack
 
 # Stopping an engine ends the wait at once, so this only has to be long.
@@ -43,15 +44,14 @@ class Connection:
         self._answered = 0
         self._is_waiting = False
         self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._first_close = threading.RLock()
+        self._closing: SharedAnswer | None = None
         self._reader = threading.Thread(target=_read, args=[self.engine], name="unibus-results", daemon=True)
         self._reader.start()
 
     def call(self, request: bytes, body: bytes = b"") -> Item:
         """Makes a call that has one result."""
         self.engine.check()
-        return self._call(request, body)
-
-    def _call(self, request: bytes, body: bytes = b"") -> Item:
         answer = Answer()
         call = self.engine.begin(answer, request, body)
         try:
@@ -82,13 +82,25 @@ class Connection:
 
     def close(self, timeout: float) -> None:
         request = _requests.close(timeout)
-        if self.engine.is_closed or self.engine.is_inherited():
+        if self.engine.is_inherited():
             return
-        self.engine.is_closed = True
+        closing = SharedAnswer()
         try:
-            self._call(request)
+            with self._first_close:
+                if not self.engine.is_closed:
+                    self._closing = closing
+                    self.engine.is_closed = True
+                    self.engine.begin(closing, request)
+            if self._closing is None:
+                return
+            # The library ends the first call at its timeout.
+            frame = self._closing.wait(None if self._closing is closing else timeout)
         finally:
-            self.stop()
+            if self._closing is closing:
+                self.stop()
+        if frame is None:
+            raise still_closing()
+        fields_of(*frame[:2])
         self.unseen.check()
 
     def stop(self) -> None:
@@ -107,6 +119,27 @@ class Answer:
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
         self.frames.put((kind, text, body))
+
+
+class SharedAnswer:
+    """Receives a result for which several threads wait, or a thread and its own signal handler."""
+
+    weight = 0
+
+    def __init__(self) -> None:
+        self._frame: Frame | None = None
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+
+    def receive(self, kind: int, text: bytes, body: bytes) -> None:
+        self._frame = (kind, text, body)
+        self._wakeups.put(None)
+
+    def wait(self, timeout: float | None) -> Frame | None:
+        """Returns the result, or None after `timeout`."""
+        if self._frame is None:
+            with suppress(Empty):
+                self._wakeups.put(self._wakeups.get(timeout=timeout))
+        return self._frame
 
 
 class Publish:

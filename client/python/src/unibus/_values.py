@@ -56,6 +56,7 @@ class Message:
         "error",
         "file",
         "headers",
+        "position",
         "sequence",
         "subject",
         "user",
@@ -64,6 +65,8 @@ class Message:
     def __init__(self, fields: Fields, body: bytes) -> None:
         self.subject: str = fields["subject"]
         self.sequence: int = fields["sequence"]
+        self.position: str | None = fields.get("position")
+        """The text to save for `messages(after=)`. Only the stored messages of subscriptions and workers have one."""
         self.user: str = fields["user"]
         self.encrypted: bool = fields["encrypted"]
         """True if the message came from an encrypted room."""

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use unibus_proto::id::ConsumerName;
+use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::DeadMessage;
@@ -32,6 +32,18 @@ pub struct DeadLetter {
 }
 
 impl Unibus {
+    /// Returns a bus with the same connections and keys, whose calls about consumers name those of another user. See
+    /// [`Client::with_consumers_of`] for the rights that this needs.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, bob: unibus_proto::id::Handle) -> Result<(), unibus_client::Error> {
+    /// let of_bob = bus.with_consumers_of(bob).dead_letters("ops.jobs", "w")?.list().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_consumers_of(&self, user: Handle) -> Self {
+        Self { client: self.client.with_consumers_of(user), ..self.clone() }
+    }
+
     /// Returns the dead letters of the consumer `name` in a room. Nothing is sent yet.
     ///
     /// ```no_run

@@ -9,7 +9,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use crate::e2e::Refusal;
-use crate::{BoxError, Received};
+use crate::{BoxError, Position, Received};
 
 /// A message that a consumer has delivered to this worker.
 #[derive(Clone, Debug)]
@@ -19,6 +19,8 @@ pub struct Job {
     pub message: Received,
     /// Number of deliveries, including this one.
     pub deliveries: u32,
+    /// The position of the message, with which a handler [checks](crate::Unibus::check_kept) that no restore has lost it.
+    pub position: Position,
 }
 
 /// The failure of a handler.

@@ -80,6 +80,11 @@ async fn renew(platform: TokioPlatform, batch: Weak<Batch>, interval: Duration, 
 }
 
 impl Lease {
+    /// The cluster's history in which the message was fetched.
+    pub(super) fn history(&self) -> u64 {
+        self.batch.consumer.history_of(self.sequence).unwrap_or_default()
+    }
+
     pub(super) fn room_id(&self) -> RoomId {
         self.batch.room_id
     }

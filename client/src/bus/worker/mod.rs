@@ -82,6 +82,7 @@ impl Unibus {
             in_order: false,
             count: u64::MAX,
             until_empty: false,
+            awaits_retries: false,
             waits_out_outages: true,
             shutdown: pending().boxed(),
             on_event: Box::new(drop),
@@ -108,6 +109,7 @@ pub struct Worker {
     in_order: bool,
     count: u64,
     until_empty: bool,
+    awaits_retries: bool,
     waits_out_outages: bool,
     shutdown: BoxFuture<'static, ()>,
     on_event: Box<dyn FnMut(WorkerEvent) + Send>,
@@ -184,6 +186,19 @@ impl Worker {
     /// ```
     pub fn until_empty(self) -> Self {
         Self { until_empty: true, ..self }
+    }
+
+    /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
+    /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
+    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal).
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_done();
+    /// # }
+    /// ```
+    pub fn until_done(self) -> Self {
+        Self { until_empty: true, awaits_retries: true, ..self }
     }
 
     /// Ends [`run`](Self::run) with an error when the cluster does not answer within the client's timeout. By default

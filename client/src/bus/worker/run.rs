@@ -21,8 +21,9 @@ use super::order::{Order, Turn};
 use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
 use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
 use crate::bus::catch_panics;
+use crate::e2e::Refusal;
 use crate::transport::platform::timeout;
-use crate::{Error, Platform, in_same_trace};
+use crate::{Error, Platform, Received, in_same_trace};
 
 /// Longest time for which a finished job waits for others to share its acknowledgement: a few commits.
 const ACK_DELAY: Duration = Duration::from_millis(50);
@@ -75,6 +76,8 @@ struct Run {
     was_idle: bool,
     /// With `until_empty`: the last fetch found nothing, and no job was settled since.
     found_nothing: bool,
+    /// The last message that was deferred, until it becomes a job.
+    deferred: Option<(Received, Refusal)>,
     is_draining: bool,
     /// The first error, which is returned after draining.
     error: Option<Error>,
@@ -130,6 +133,7 @@ impl Run {
             fetched_at: None,
             was_idle: false,
             found_nothing: false,
+            deferred: None,
             is_draining: false,
             error: None,
             settings,
@@ -211,7 +215,13 @@ impl Run {
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle = self.unsettled == 0;
         self.found_nothing = false;
-        self.fetch = Some(self.source.clone().fetch(batch_size, wait).boxed());
+        let source = self.source.clone();
+        self.fetch = Some(if self.settings.awaits_retries && self.was_idle {
+            let unreadable = self.deferred.as_ref().map(|(message, refusal)| Error::unreadable(message, *refusal));
+            source.fetch_remaining(batch_size, unreadable).boxed()
+        } else {
+            source.fetch(batch_size, wait).boxed()
+        });
     }
 
     fn on_fetched(&mut self, fetched: Result<Sealed, Error>) {
@@ -263,8 +273,13 @@ impl Run {
                 self.release_at = None;
             }
             match delivery {
-                Delivery::Job(job, lease) => return Some((job, lease)),
+                Delivery::Job(job, lease) => {
+                    let place = |message: &Received| (message.room_id, message.sequence);
+                    self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
+                    return Some((job, lease));
+                }
                 Delivery::Deferred(message, refusal) => {
+                    self.deferred = Some((message.clone(), refusal));
                     (self.settings.on_event)(WorkerEvent::Deferred { message, refusal });
                 }
             }

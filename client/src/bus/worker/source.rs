@@ -11,10 +11,11 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1;
 
 use super::lease::{self, Lease};
 use super::{Job, JobOutcome, Worker, consumer_name};
-use crate::bus::invalid;
+use crate::bus::{Position, invalid, room_id};
 use crate::e2e::{Opener, Refusal};
 use crate::raw::consumer::OpenFetch;
 use crate::raw::rooms_consumer::is_gone;
@@ -41,6 +42,8 @@ pub(super) struct Source {
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
+    /// The room of a worker that has only one.
+    room: Option<RoomKey>,
     consumers: Consumers,
     open_fetch: Arc<OpenFetch<TokioPlatform>>,
     opener: Mutex<Opener>,
@@ -87,7 +90,7 @@ impl Source {
         let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
         let rooms = client.consumer_of_rooms(&filter, name.clone());
         let open_fetch = rooms.open_fetch.clone();
-        let consumers = match room {
+        let consumers = match room.clone() {
             Some(room) => Consumers::OfRoom(client.consumer(room, name.clone())),
             None => Consumers::OfFilter(Box::new(Mutex::new(rooms))),
         };
@@ -96,6 +99,7 @@ impl Source {
             filter,
             name,
             job_timeout: worker.job_timeout,
+            room,
             consumers,
             open_fetch,
             opener: Mutex::new(Opener::new(worker.bus.keys())),
@@ -171,6 +175,54 @@ impl Source {
         Ok(fetched.into_iter().zip(leases).collect())
     }
 
+    /// Fetches the messages that are ready, or else waits for those that are delivered again later. The result is empty
+    /// only if there are neither. With `unreadable`, the call fails with that error instead of waiting.
+    pub(super) async fn fetch_remaining(
+        self: Arc<Self>,
+        count_max: u32,
+        unreadable: Option<Error>,
+    ) -> Result<Sealed, Error> {
+        let mut wait = Duration::ZERO;
+        loop {
+            let sealed = self.clone().fetch(count_max, wait).await?;
+            if !sealed.is_empty() || !self.retrying(|| self.has_waiting_jobs()).await? {
+                return Ok(sealed);
+            }
+            if let Some(error) = unreadable {
+                return Err(error);
+            }
+            wait = FETCH_WAIT;
+        }
+    }
+
+    /// Returns whether a job waits for another delivery in any room of the worker.
+    async fn has_waiting_jobs(&self) -> Result<bool, Error> {
+        let waits = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && consumer.waiting > 0;
+        if let Some(room) = &self.room {
+            return Ok(self.client.consumers(room.clone()).await?.iter().any(waits));
+        }
+
+        // One call covers all rooms, unless the user has more consumers than it lists.
+        if self.client.consumers_of().is_none() {
+            let listed = self.client.list_consumers(None, false).await?;
+            let is_selected =
+                |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
+            let is_found = listed.consumers.iter().filter(is_selected).any(waits);
+            if is_found || !listed.more {
+                return Ok(is_found);
+            }
+        }
+        for room in self.client.list_rooms(Some(&self.filter)).await? {
+            match self.client.consumers(room_id(&room)?).await {
+                Ok(consumers) if consumers.iter().any(waits) => return Ok(true),
+                Err(error) if error.is_transient() => return Err(error),
+                // The room is gone, or is of a kind that has no consumers for this user.
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
     /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
     /// the consumer's ack wait.
     pub(super) async fn release_cancelled(self: Arc<Self>) {
@@ -204,7 +256,10 @@ impl Source {
         let mut unreadable = Vec::new();
         for ((message, refusal), lease) in opened.into_iter().zip(leases) {
             match refusal {
-                None => deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries }, lease)),
+                None => {
+                    let position = Position::of(&message, lease.history());
+                    deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries, position }, lease));
+                }
                 Some(refusal) => {
                     deliveries.push(Delivery::Deferred(message, refusal));
                     unreadable.push(lease);

@@ -121,6 +121,7 @@ impl<P: Platform> Sealer<P> {
             roster_hash: answer.roster_hash,
             recovered_ms: answer.recovered_ms,
             audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
+            is_for_state: false,
         };
         Ok(Audience { room, terms, readers, letter_readers, stored: answer.keyring_id })
     }

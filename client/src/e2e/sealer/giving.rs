@@ -1,16 +1,17 @@
-//! Gives stored keyrings to more readers: to a new device of this user, or to a member of a room. It happens only when
-//! the user asks for it, never because a node does.
+//! Gives stored keyrings to more readers: to a new device of this user, or to a member of a room. Keyrings of messages
+//! are given only when the user asks for it, never because a node does.
 
 use bytes::Bytes;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{AddWrapsRequest, ListKeyringsRequest};
+use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Signed};
 
 use super::{Sealer, State};
 use crate::e2e::keyring::{Giver, Keyring, Reader};
 use crate::e2e::roster::Roster;
 use crate::raw::rooms::is_guest_in;
+use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
@@ -24,6 +25,19 @@ pub struct SharedKeyrings {
     pub keyrings: usize,
     /// Number of keyrings from this user's memberships that the giving device cannot open itself. Another device may.
     pub unreadable: usize,
+}
+
+/// The result of giving the keyrings of a room's state to the members who lack them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SharedState {
+    /// Number of keyrings that were given, counted once for each device.
+    pub given: usize,
+    /// Number of keyrings that some device lacks, and that the giving device cannot open itself. Another device may.
+    pub unreadable: usize,
+    /// The members who are given no keys: their removal was lost in a restore, their user key was replaced, or they have
+    /// no active device. It is empty unless some device still lacks a keyring that the giving device has.
+    pub excluded: Vec<Handle>,
 }
 
 /// A walk through the keyrings of a room, a page at a time.
@@ -126,6 +140,52 @@ impl<P: Platform> Sealer<P> {
             return Ok(None);
         }
         Ok(self.listed_room(room).await?.filter(|(id, state)| state.rosters[id].may_have_keyrings()))
+    }
+
+    /// Gives the keyrings of a room's state to the readers that lack them. The nodes say who lacks which, but the
+    /// readers come from the verified audience, so no keyring reaches an outsider.
+    pub(super) async fn share_state(&self, state: &mut State, room: RoomId) -> Result<SharedState, Error> {
+        let mut shared = SharedState::default();
+        if !state.rosters[&room].may_have_keyrings() {
+            return Ok(shared);
+        }
+        let core = &self.client.core;
+        let mut request = FindMissingWrapsRequest { room_id: room.to_bytes(), after: Bytes::new() };
+        let mut readers = None;
+        loop {
+            let page = core.find_missing_wraps(&core.target(Target::Any), request.clone()).await?.keyrings;
+            let last = page.last().and_then(|it| it.keyring.as_ref()?.keyring.as_ref()).map(Signed::payload_hash);
+            let Some(last) = last.filter(|last| last[..] > request.after[..]) else { return Ok(shared) };
+            request.after = Bytes::copy_from_slice(&last);
+
+            for MissingWraps { keyring, device_ids } in page {
+                let Ok(keyring) = self.unlock(&keyring.unwrap_or_default()).await? else {
+                    shared.unreadable += 1;
+                    continue;
+                };
+                let readers = match &mut readers {
+                    Some(readers) => readers,
+                    None => readers.insert(self.read_audience(state, room).await?.readers),
+                };
+                // A roster without the keyring's event may lack a removal that came before it.
+                let is_known = state.rosters[&room].contains(&head_of(&keyring));
+                if !(keyring.terms().is_for_state && keyring.locked.verified.room == room && is_known) {
+                    continue;
+                }
+                let giver = Giver::new(self.client.identity());
+                let lacking = readers.iter().filter(|reader| device_ids.iter().any(|id| id[..] == reader.device.0[..]));
+                let wraps: Vec<_> = lacking.filter_map(|reader| giver.wrap(&keyring, reader)).collect();
+                shared.given += wraps.len();
+                if wraps.len() < device_ids.len() && shared.excluded.is_empty() {
+                    let members = state.rosters[&room].members().into_iter().map(|(user, _)| user);
+                    shared.excluded = members.filter(|user| readers.iter().all(|it| it.user != *user)).collect();
+                }
+                for part in wraps.chunks(WRAPS_PER_REQUEST_MAX) {
+                    let room = Some(RoomKey::from(room).wire());
+                    self.client.add_wraps(AddWrapsRequest { room, wraps: part.to_vec() }).await?;
+                }
+            }
+        }
     }
 
     /// A live device of this user, by the list that the user has signed.

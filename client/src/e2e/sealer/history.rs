@@ -4,6 +4,7 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
+use unibus_machine::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
@@ -95,6 +96,9 @@ impl<P: Platform> Sealer<P> {
         let mut state = self.state.lock().await;
         let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(None) };
         self.read_roster(&mut state, room).await?;
+        if found.feature_level >= STATE_LEVEL {
+            self.share_state(&mut state, room).await?;
+        }
         let roster = &state.rosters[&room];
         let shares = roster.policy().share_history;
         let has_keyrings = roster.may_have_keyrings();

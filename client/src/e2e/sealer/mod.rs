@@ -19,11 +19,14 @@ use super::roster::Roster;
 use super::store::{KeyStore, Records, Store};
 use super::{Refusal, Trust};
 use crate::transport::platform::Platform;
-use crate::{Client, Error, ErrorCode, RosterChange};
+use crate::{Client, Error, ErrorCode, RosterChange, Situation};
 
 mod ahead;
 mod audience;
 mod backup;
+mod bases;
+mod entries;
+mod firings;
 mod giving;
 mod history;
 mod invitations;
@@ -43,6 +46,7 @@ mod upkeep;
 mod writer;
 
 use audience::Audience;
+use firings::Firings;
 use publishing::Checked;
 use reading::Absent;
 use signed::{SignedRooms, signed_place};
@@ -51,7 +55,9 @@ use writer::Writer;
 
 pub(crate) use ahead::Ahead;
 pub use backup::{BackupStatus, Restored};
-pub use giving::SharedKeyrings;
+pub(crate) use bases::{Bases, Rank};
+pub(crate) use entries::EntrySeals;
+pub use giving::{SharedKeyrings, SharedState};
 pub use history::GivenHistory;
 pub use invitations::{InvitationTerms, Joined};
 pub use reading::Opened;
@@ -103,6 +109,7 @@ struct State {
     /// Inbound sessions, by [`reading::session_name`].
     openings: BTreeMap<Vec<u8>, InboundSession>,
     tickets: Tickets,
+    firings: Firings,
     /// The backup of the cluster whose messages this sealer opens.
     saved: Option<saved::Saved>,
     /// The range of places that was read of each room without a gap: the first and the last.
@@ -125,6 +132,14 @@ struct State {
     seen: BTreeSet<Vec<u8>>,
     /// A session was begun, and its key is not in the backup yet.
     has_new_keys: bool,
+}
+
+/// Names the room for whose letters a key store was needed.
+fn in_room(error: Error, subject: &Subject) -> Error {
+    if error.situation != Situation::KeyStore {
+        return error;
+    }
+    Error { message: format!("room {subject}: {}", error.message.replace("SUBJECT", subject.as_str())), ..error }
 }
 
 impl<P: Platform> Sealer<P> {
@@ -166,7 +181,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// The client whose device this is.
-    pub(super) fn client(&self) -> &Client<P> {
+    pub(crate) fn client(&self) -> &Client<P> {
         &self.client
     }
 
@@ -220,7 +235,7 @@ impl<P: Platform> Sealer<P> {
         let mut state = self.state.lock().await;
         let Some(id) = self.verify_room(&mut state, subject, room, purpose).await? else { return Ok(None) };
         if !state.rosters[&id].uses_keyrings() {
-            self.get_ready(&mut state).await?;
+            self.get_ready(&mut state).await.map_err(|error| in_room(error, subject))?;
         } else if purpose == Purpose::Read {
             self.offer_gently(&mut state).await?;
         }

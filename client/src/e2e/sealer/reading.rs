@@ -6,12 +6,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::signed::sha256;
+use unibus_proto::state::PROOF_HEADER;
 use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
 
-use super::{Purpose, Sealer, State, backup, history, questions};
+use super::{Purpose, Sealer, State, backup, firings, history, questions};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::{InboundSession, Shown};
 use crate::e2e::olm::Olm;
@@ -137,6 +138,9 @@ impl<P: Platform> Sealer<P> {
                 Err(error) => self.load_saved_roster(message.room_id, error).await?,
             }
             state = self.state.lock().await;
+        }
+        if firings::is_firing(&message) {
+            return self.open_firing(&mut state, message).await;
         }
         let opened = self.unseal(&mut state, &message).await?;
         if matches!(opened, Err(Refusal::KeyPending | Refusal::Withheld)) {
@@ -272,6 +276,13 @@ impl<P: Platform> Sealer<P> {
         let Some(Entry::Message(stored)) = stored.and_then(|delivery| delivery.entry) else {
             return Ok("The message is no longer stored".into());
         };
+        if stored.headers.last().is_some_and(|header| header.name == PROOF_HEADER) {
+            return Ok(format!(
+                "A schedule of {user} has published the message. Either this device has not been given the keys of the room's \
+                 state: ask a member to run: unibusctl kv share {subject}. Or the message is not due yet by this machine's \
+                 clock: check the clock"
+            ));
+        }
         let members = self.client.members(message.room_id).await?;
         let since = members.iter().find(|member| member.user == own.handle.as_str()).map_or(0, |it| it.since_sequence);
         let has_keyring = SealedBody::decode(stored.body).is_ok_and(|sealed| !sealed.keyring_id.is_empty());

@@ -9,7 +9,7 @@ use unibus_proto::message_signature::Content;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{MessageSignature, RoomRole};
 
-use super::{Opened, Sealer, State};
+use super::{Opened, Sealer, State, firings};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::LIVE_MS;
 use crate::e2e::roster::{Roster, place_of};
@@ -117,6 +117,9 @@ impl<P: Platform> Sealer<P> {
 
     /// Verifies a message of a signed room, and takes the signature off a valid one, or the body off any other.
     pub(super) async fn open_signed(&self, state: &mut State, mut message: Received) -> Result<Opened, Error> {
+        if firings::is_firing(&message) {
+            return self.open_firing(state, message).await;
+        }
         let cluster = self.client.cluster_id();
         let mut verified = verify(cluster, state.rosters.get(&message.room_id), &message);
         // The members may have changed since they were read: a program need not pass on every change.

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_proto::id::RoomId;
 use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 
 use super::reading::session_name;
 use super::{Sealer, State};
 use crate::e2e::Refusal;
 use crate::e2e::keyring::{Keyring, Locked};
+use crate::e2e::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, Received, RoomKey};
 
@@ -25,6 +27,12 @@ const SEEN_MAX: usize = 250_000;
 const COUNT_EVERY: usize = 1_024;
 /// Pause before a keyring that did not open is fetched again.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
+/// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long for
+/// it, once for each membership, and looks for it at this interval.
+const HISTORY_WAIT: Duration = Duration::from_secs(5);
+const HISTORY_INTERVAL: Duration = Duration::from_millis(100);
+/// Age in milliseconds up to which a membership counts as new: the wait, and ten seconds for clocks that differ.
+const NEW_MEMBER_MS: u64 = 15_000;
 
 /// The keys that a reader has taken from keyrings.
 #[derive(Default)]
@@ -32,6 +40,8 @@ pub(super) struct Tickets {
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
     /// Keyrings that did not open, with the time of the attempt.
     absent: BTreeMap<[u8; 32], Duration>,
+    /// The place of this user's new membership in each room, and the end of the wait for its history.
+    history_waits: BTreeMap<RoomId, (u64, Duration)>,
     /// The names of the loaded sessions, oldest first.
     sessions: VecDeque<Vec<u8>>,
     opened: usize,
@@ -73,8 +83,39 @@ impl<P: Platform> Sealer<P> {
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
-        let found = self.find_ticket(state, message, sealed).await?;
+        let mut found = self.find_ticket(state, message, sealed).await?;
+        while matches!(found, Err(Refusal::KeyPending)) && self.awaits_history(state, message, sealed).await? {
+            self.client.core.platform.sleep(HISTORY_INTERVAL).await;
+            state.tickets.absent.remove(&sealed.keyring_id[..]);
+            found = self.find_ticket(state, message, sealed).await?;
+        }
         Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
+    }
+
+    /// Returns whether the admin who has just added this user may still be sharing the keyring of a message.
+    async fn awaits_history(&self, state: &mut State, message: &Received, sealed: &SealedBody) -> Result<bool, Error> {
+        let room = message.room_id;
+        let own = self.client.identity().handle.as_str();
+        let is_shared = |roster: &&Roster| state.saved.is_none() && roster.shares_at(message.sequence.0);
+        let Some(roster) = state.rosters.get(&room).filter(is_shared) else { return Ok(false) };
+        // A user who returns to a room gets its earlier messages before the event that has added them again.
+        let has_left = roster.joined(own).is_some() && roster.standing_at(own, u64::MAX).is_none();
+        if has_left || sealed.epoch > roster.epoch() {
+            self.read_roster(state, room).await?;
+        }
+
+        let Some((since, joined_ms)) = state.rosters.get(&room).and_then(|roster| roster.joined(own)) else {
+            return Ok(false);
+        };
+        let platform = &self.client.core.platform;
+        if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_MS {
+            return Ok(false);
+        }
+        let wait = state.tickets.history_waits.entry(room).or_default();
+        if wait.0 != since {
+            *wait = (since, platform.now() + HISTORY_WAIT);
+        }
+        Ok(platform.now() < wait.1)
     }
 
     /// Loads the session of a message if that needs no call, and returns whether it did.
@@ -116,12 +157,28 @@ impl<P: Platform> Sealer<P> {
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
-        let Ok(id) = <[u8; 32]>::try_from(&sealed.keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
-        let is_only_saved = state.is_only_saved(message.room_id);
+        let session_id = if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() };
+        let found = self.find_keyring(state, message.room_id, &sealed.keyring_id, session_id).await?;
+        Ok(found.and_then(|(keyring, stored)| {
+            let ticket = if sealed.ticket.is_empty() { stored } else { sealed.ticket.clone() };
+            if ticket.is_empty() { Err(Refusal::KeyPending) } else { Ok((keyring, ticket)) }
+        }))
+    }
+
+    /// A keyring from memory or from nodes, with the stored ticket of a session unless `session_id` is empty.
+    pub(super) async fn find_keyring(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        keyring_id: &Bytes,
+        session_id: Bytes,
+    ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
+        let Ok(id) = <[u8; 32]>::try_from(&keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
+        let is_only_saved = state.is_only_saved(room);
         let tickets = &mut state.tickets;
         let known = tickets.keyrings.get(&id).cloned();
-        if let Some(known) = known.clone().filter(|_| !sealed.ticket.is_empty()) {
-            return Ok(Ok((known, sealed.ticket.clone())));
+        if let Some(known) = known.clone().filter(|_| session_id.is_empty()) {
+            return Ok(Ok((known, Bytes::new())));
         }
         let now = self.client.core.platform.now();
         if tickets.absent.get(&id).is_some_and(|at| now - *at < FETCH_AGAIN) {
@@ -129,15 +186,14 @@ impl<P: Platform> Sealer<P> {
         }
 
         let request = GetKeyringRequest {
-            room: Some(RoomKey::from(message.room_id).wire()),
-            keyring_id: sealed.keyring_id.clone(),
-            session_id: if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() },
+            room: Some(RoomKey::from(room).wire()),
+            keyring_id: keyring_id.clone(),
+            session_id: session_id.clone(),
         };
         let mut answer = if is_only_saved { Default::default() } else { self.client.keyring(request).await? };
         if let Some(saved) = &state.saved {
-            saved.keys.complete(&mut answer, self.client.identity(), &id, &sealed.session_id);
+            saved.keys.complete(&mut answer, self.client.identity(), &id, &session_id);
         }
-        let ticket = if sealed.ticket.is_empty() { answer.ticket } else { sealed.ticket.clone() };
         let keyring = match (known, &answer.keyring) {
             (Some(known), _) => Ok(known),
             (None, Some(stored)) if stored.keyring.as_ref().is_none_or(|it| it.payload_hash() != id) => {
@@ -154,7 +210,7 @@ impl<P: Platform> Sealer<P> {
             Err(Refusal::KeyPending) => insert_bounded(&mut tickets.absent, id, self.client.core.platform.now()),
             _ => {}
         }
-        Ok(keyring.and_then(|keyring| if ticket.is_empty() { Err(Refusal::KeyPending) } else { Ok((keyring, ticket)) }))
+        Ok(keyring.map(|keyring| (keyring, answer.ticket)))
     }
 
     /// Verifies a keyring, and opens it with its wraps or with a secret that was restored from the key backup.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
-use unibus_proto::v1::PutKeyringRequest;
+use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 
 use super::audience::Audience;
 use super::recipients::Recipient;
@@ -129,12 +129,7 @@ impl<P: Platform> Sealer<P> {
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<Writer>, Error> {
         let Audience { room, terms, readers, letter_readers, stored } = audience;
-        let identity = self.client.identity();
-        let keyring = Keyring::derive(identity, self.client.cluster_id(), terms).ok_or_else(|| {
-            let message =
-                format!("room {room}: this device was added in another cluster; use an identity file of this one");
-            Error::new(ErrorCode::Invalid, message)
-        })?;
+        let keyring = self.derive_keyring(room, terms)?;
         if stored != keyring.id()[..] {
             self.put_keyring(&keyring, &readers).await?;
         }
@@ -144,6 +139,15 @@ impl<P: Platform> Sealer<P> {
         let until_ms = expiries.min().unwrap_or(u64::MAX);
         let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
         Ok(self.remember(room, Writer { keyring, readers, letter_readers, until_ms, anchor, is_retired: false.into() }))
+    }
+
+    /// This device's keyring for these terms.
+    pub(super) fn derive_keyring(&self, room: RoomId, terms: KeyringTerms) -> Result<Keyring, Error> {
+        Keyring::derive(self.client.identity(), self.client.cluster_id(), terms).ok_or_else(|| {
+            let message =
+                format!("room {room}: this device was added in another cluster; use an identity file of this one");
+            Error::new(ErrorCode::Invalid, message)
+        })
     }
 
     /// Makes a keyring the one of its room. Publishers go on with an equal one, and give up any other.
@@ -165,7 +169,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Stores a keyring with a wrap for each reader but this device, which derives it.
-    async fn put_keyring(&self, keyring: &Keyring, readers: &[Reader]) -> Result<(), Error> {
+    pub(super) async fn put_keyring(&self, keyring: &Keyring, readers: &[Reader]) -> Result<(), Error> {
         let own = self.client.identity().device_id();
         let giver = Giver::new(self.client.identity());
         let mut rest = readers;

@@ -25,6 +25,7 @@ fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
         roster_hash: roster.head(),
         recovered_ms: 0,
         audience_hash: vec![1; 32].into(),
+        is_for_state: false,
     }
 }
 

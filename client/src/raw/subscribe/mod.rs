@@ -43,7 +43,7 @@ use crate::transport::failover::Failover;
 use crate::transport::link::{Watch, until};
 use crate::transport::nodes::{Node, Seat, Target};
 use crate::transport::platform::Platform;
-use crate::{Client, ClientEvent, Error, ErrorCode};
+use crate::{Client, ClientEvent, Error, ErrorCode, Position};
 use track::{Queue, Track};
 
 unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
@@ -131,12 +131,27 @@ impl<P: Platform> Client<P> {
         start: Start,
         options: SubscribeOptions,
     ) -> Result<Subscription<P>, Error> {
+        self.subscribe_after(filter, start, options, None).await
+    }
+
+    /// Like [`subscribe`](Self::subscribe). With a position, `filter` must be the subject of that position's room.
+    pub(crate) async fn subscribe_after(
+        &self,
+        filter: &SubjectFilter,
+        start: Start,
+        options: SubscribeOptions,
+        after: Option<Position>,
+    ) -> Result<Subscription<P>, Error> {
+        let mut track = Track::new(start, &options.resume);
+        if let Some(Position { room_id, history, sequence }) = after {
+            track.continue_after(room_id, filter.as_str(), history, sequence);
+        }
         let ends = if options.until_end { self.heads(filter).await? } else { BTreeMap::new() };
         let mut subscription = Subscription {
             core: self.core.clone(),
             client: self.clone(),
             filter: filter.clone(),
-            track: Track::new(start, &options.resume),
+            track,
             options,
             ends,
             queue: Queue::new(),

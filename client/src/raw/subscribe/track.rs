@@ -52,6 +52,13 @@ impl Track {
         Self { start, next, history: None, subjects, caught_up: false, user: Arc::default(), seen: Seen::default() }
     }
 
+    /// Continues behind an entry that was read in `history`. The first node reports whether a restore has lost it.
+    pub fn continue_after(&mut self, room: RoomId, subject: &str, history: u64, sequence: Sequence) {
+        self.next.insert(room, sequence.0.saturating_add(1));
+        self.subjects.insert(room, subject.into());
+        self.history = Some(history);
+    }
+
     /// The request for the next node.
     pub fn request(&self, filter: &SubjectFilter, until_end: bool) -> SubscribeRequest {
         let resume = self.next.iter();

@@ -1,0 +1,336 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"crypto/cipher"
+	"crypto/ed25519"
+	"errors"
+	"log/slog"
+	"slices"
+
+	"golang.org/x/crypto/chacha20poly1305"
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// Entries seals and opens the keys, locks and schedules of one encrypted or signed room. It follows
+// docs/internals/state.md, and is safe for concurrent use.
+type Entries struct {
+	Bases *Bases
+
+	keys        *Keys
+	room        string
+	isEncrypted bool
+	keyrings    *keyringCache
+
+	// writing guards own and isStored.
+	writing chan struct{}
+	own     *ownKeyring
+	// isStored is set if this program has stored own. Usually an earlier one has, which only a write finds out.
+	isStored bool
+}
+
+// NewEntries returns the seals of a room whose protection was verified. Nothing is sent yet.
+func (k *Keys) NewEntries(room string, protection Protection) (*Entries, error) {
+	bases, err := k.bases(room)
+	return &Entries{
+		Bases:       bases,
+		keys:        k,
+		room:        room,
+		isEncrypted: protection == Keyrings,
+		keyrings:    k.newKeyringCache(),
+		writing:     make(chan struct{}, 1),
+	}, err
+}
+
+// place names the entry for which content is signed.
+type place struct {
+	cluster signed.Cluster
+	room    string
+	kind    v1.StateKind
+	name    string
+}
+
+func (p place) covered(content *v1.StateContent) []byte {
+	covered := slices.Concat([]byte("unibus/state/v1\x00"), p.cluster, []byte(p.room), []byte{byte(p.kind)})
+	for _, part := range [][]byte{[]byte(p.name), signed.Encode(content.Terms), content.Body} {
+		sum := signed.Sum(part)
+		covered = append(covered, sum[:]...)
+	}
+	return covered
+}
+
+// associated returns the associated data of a sealed body.
+func (p place) associated() []byte { return append([]byte{byte(p.kind)}, p.name...) }
+
+func (r *keyring) entryCipher() cipher.AEAD {
+	return must(chacha20poly1305.NewX(derive(r.secret, "state")))
+}
+
+// Sealed is the content of one attempt at a write.
+type Sealed struct {
+	Content *v1.StateContent
+	own     *ownKeyring
+}
+
+// Seal encrypts a body if the room is encrypted, and signs it with its terms. After EPOCH_STALE, pass the result to
+// Renew.
+func (e *Entries) Seal(
+	ctx context.Context, kind v1.StateKind, name string, terms *v1.StateTerms, body []byte,
+) (Sealed, error) {
+	at := place{e.keys.cluster, e.room, kind, name}
+	content := &v1.StateContent{Terms: proto.CloneOf(terms), Body: body}
+	sealed := Sealed{Content: content}
+	if e.isEncrypted {
+		var err error
+		if sealed.own, err = e.current(ctx); err != nil {
+			return Sealed{}, err
+		}
+		ring := sealed.own.ring
+		if kind == v1.StateKind_STATE_KIND_SCHEDULE && !sealed.own.audience.roster.policy.ShareHistory {
+			if ring, err = sealed.own.storeForSchedule(ctx, name, body); err != nil {
+				return Sealed{own: sealed.own}, err
+			}
+		}
+		nonce := signed.Random(chacha20poly1305.NonceSizeX)
+		content.Body = ring.entryCipher().Seal(nonce, nonce, body, at.associated())
+		content.Terms.KeyringId = ring.id[:]
+	} else {
+		r, err := e.keys.knownRoster(ctx, e.room)
+		if err != nil {
+			return Sealed{}, err
+		}
+		head := r.head().hash
+		content.Terms.RosterHash = head[:]
+		content.Actor = e.keys.proof
+	}
+	content.Signature = ed25519.Sign(e.keys.identity.Signer, at.covered(content))
+	return sealed, nil
+}
+
+func (e *Entries) lock(ctx context.Context) error {
+	select {
+	case e.writing <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return fault.Ended(ctx)
+	}
+}
+
+func (e *Entries) unlock() { <-e.writing }
+
+// current returns the keyring for the next write.
+func (e *Entries) current(ctx context.Context) (*ownKeyring, error) {
+	if err := e.lock(ctx); err != nil {
+		return nil, err
+	}
+	defer e.unlock()
+	if e.own != nil && e.own.isCurrent() {
+		return e.own, nil
+	}
+	err := e.derive(ctx)
+	return e.own, err
+}
+
+func (e *Entries) derive(ctx context.Context) (err error) {
+	e.isStored = false
+	e.own, err = e.keys.newOwnKeyring(ctx, e.room, true)
+	return err
+}
+
+// Renew prepares for another attempt after nodes have refused content with EPOCH_STALE.
+func (e *Entries) Renew(ctx context.Context, refused Sealed) error {
+	if !e.isEncrypted {
+		return e.keys.NoteChange(ctx, e.room, nil)
+	}
+	if err := e.lock(ctx); err != nil {
+		return err
+	}
+	defer e.unlock()
+	if e.isStored && e.own != refused.own {
+		// A concurrent write has renewed the keyring.
+		return nil
+	}
+
+	if err := e.derive(ctx); err != nil {
+		return err
+	}
+	if err := e.own.put(ctx); err != nil {
+		return err
+	}
+	e.isStored = true
+	e.ShareOrWarn(ctx)
+	return nil
+}
+
+// ReadReaders makes the next write use a keyring for the room's current readers.
+func (e *Entries) ReadReaders(ctx context.Context) error {
+	if err := e.lock(ctx); err != nil {
+		return err
+	}
+	defer e.unlock()
+	return e.derive(ctx)
+}
+
+// IsFresh reports whether an entry's keyring was made for the readers for whom this device would seal it now.
+func (e *Entries) IsFresh(ctx context.Context, kind v1.StateKind, keyringID []byte) (bool, error) {
+	own, err := e.current(ctx)
+	if err != nil {
+		return false, err
+	}
+	ring, _, _, err := e.keyrings.find(ctx, e.room, keyringID, nil)
+	if ring == nil {
+		return false, err
+	}
+	wanted := own.ring.terms
+	// Each schedule may have an audience hash of its own.
+	hasAudience := kind == v1.StateKind_STATE_KIND_SCHEDULE || bytes.Equal(ring.terms.AudienceHash, wanted.AudienceHash)
+	return ring.terms.Epoch == wanted.Epoch && bytes.Equal(ring.terms.RosterHash, wanted.RosterHash) && hasAudience, nil
+}
+
+// Open verifies an entry, and returns its body.
+func (e *Entries) Open(ctx context.Context, entry *v1.StateEntry) ([]byte, Refusal, error) {
+	opened, refusal, err := e.keyrings.openEntry(ctx, e.room, entry)
+	return opened.body, refusal, err
+}
+
+// authored is a body whose signature was verified.
+type authored struct {
+	body []byte
+	// fingerprint belongs to the user key that vouches for the signing device.
+	fingerprint hash
+	// event is the roster event that the author has signed.
+	event hash
+}
+
+// openEntry checks that the device which nodes name has signed an entry, and that its user could publish under the
+// roster that it has signed.
+func (c *keyringCache) openEntry(ctx context.Context, room string, entry *v1.StateEntry) (authored, Refusal, error) {
+	r, err := c.keys.knownRoster(ctx, room)
+	if err != nil {
+		return authored{}, "", err
+	}
+	at := place{c.keys.cluster, room, entry.Kind, entry.Name}
+	var opened authored
+	var refusal Refusal
+	switch keyringID := entry.Content.GetTerms().GetKeyringId(); {
+	case entry.Content == nil || !names.IsHandle(entry.User):
+		refusal = Forged
+	case !r.policy.Encrypt:
+		opened, refusal = at.openSigned(entry)
+	case len(keyringID) == 0:
+		refusal = NotEncrypted
+	default:
+		var ring *keyring
+		if ring, _, refusal, err = c.find(ctx, room, keyringID, nil); ring != nil {
+			opened, refusal = at.openSealed(entry, ring)
+		}
+	}
+	if refusal != "" || err != nil {
+		return authored{}, refusal, err
+	}
+
+	if !r.contains(opened.event) {
+		if r, err = c.keys.refresh(ctx, room, nil); err != nil {
+			return authored{}, "", err
+		}
+	}
+	height, isKnown := r.heights[opened.event]
+	if !isKnown || !opened.isBy(r.standingAfter(entry.User, height)) {
+		return authored{}, GhostSender, nil
+	}
+	return opened, "", nil
+}
+
+// isBy reports whether the author has the user key of a member who may publish.
+func (a authored) isBy(member standing) bool {
+	return member.role >= memberRole && member.fingerprint == a.fingerprint
+}
+
+func (p place) openSigned(entry *v1.StateEntry) (authored, Refusal) {
+	content := entry.Content
+	device, err := p.cluster.Bundle(content.Actor.GetBundle(), entry.User, content.Actor.GetUserKey())
+	if err != nil || !bytes.Equal(device.DeviceId, entry.DeviceId) ||
+		!signed.IsSignature(device.Ed25519Key, p.covered(content), content.Signature) {
+		return authored{}, Forged
+	}
+	return authored{content.Body, signed.Sum(content.Actor.UserKey), signed.HashOf(content.Terms.GetRosterHash())}, ""
+}
+
+func (p place) openSealed(entry *v1.StateEntry, ring *keyring) (authored, Refusal) {
+	const nonceBytes = chacha20poly1305.NonceSizeX
+	content := entry.Content
+	terms := ring.terms
+	isAuthors := terms.User == entry.User && bytes.Equal(terms.DeviceId, entry.DeviceId)
+	if !terms.IsForState || !isAuthors || string(terms.RoomId) != p.room {
+		return authored{}, BadCert
+	}
+	// Every reader could seal a body, so only the signature proves the author.
+	if !signed.IsSignature(ring.deviceKey, p.covered(content), content.Signature) || len(content.Body) < nonceBytes {
+		return authored{}, Forged
+	}
+	body, err := ring.entryCipher().Open(nil, content.Body[:nonceBytes], content.Body[nonceBytes:], p.associated())
+	if err != nil {
+		return authored{}, Forged
+	}
+	return authored{body, ring.fingerprint, signed.HashOf(terms.RosterHash)}, ""
+}
+
+// ShareOrWarn shares the keyrings of the state for a call that does not depend on that.
+func (e *Entries) ShareOrWarn(ctx context.Context) {
+	if !e.isEncrypted {
+		return
+	}
+	if _, err := e.keys.ShareState(ctx, e.room); err != nil && ctx.Err() == nil {
+		slog.Warn("unibus: new members could not be given the keys of a room's state", "error", err)
+	}
+}
+
+// ShareState gives the keyrings of an encrypted room's state to the readers that lack them, and returns the number of
+// new wraps. The nodes say who lacks which, but the readers come from the verified audience, so no keyring reaches an
+// outsider.
+func (k *Keys) ShareState(ctx context.Context, room string) (int, error) {
+	var found *audience
+	given := 0
+	for request := (&v1.FindMissingWrapsRequest{RoomId: []byte(room)}); ; {
+		page, err := v1.NewStateServiceClient(k.conn).FindMissingWraps(ctx, request)
+		if errors.Is(err, fault.VersionSkew) {
+			// While a node does not know the call, the cluster has no state.
+			return given, nil
+		} else if err != nil || len(page.Keyrings) == 0 {
+			return given, err
+		}
+		last := signed.Sum(page.Keyrings[len(page.Keyrings)-1].GetKeyring().GetKeyring().GetPayload())
+		if bytes.Compare(last[:], request.After) <= 0 {
+			return given, nil
+		}
+		request.After = last[:]
+
+		var wraps []*v1.Wrap
+		for _, missing := range page.Keyrings {
+			ring, _ := k.unlock(missing.Keyring)
+			if ring == nil || !ring.terms.IsForState || string(ring.terms.RoomId) != room {
+				continue
+			}
+			if found == nil {
+				if found, err = k.readAudience(ctx, room); err != nil {
+					return given, err
+				}
+			}
+			// A roster without the keyring's event may lack a removal that came before it.
+			if found.roster.contains(signed.HashOf(ring.terms.RosterHash)) {
+				hasWrap := func(to recipient) bool { return !containsBytes(missing.DeviceIds, to.name.DeviceId) }
+				wraps = append(wraps, k.wraps(ring, slices.DeleteFunc(slices.Clone(found.recipients), hasWrap))...)
+			}
+		}
+		if err := k.addWraps(ctx, room, wraps); err != nil {
+			return given, err
+		}
+		given += len(wraps)
+	}
+}

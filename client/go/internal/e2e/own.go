@@ -1,0 +1,114 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/fault"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// A writer looks this often for a removal that another process of its device has pinned.
+const comparePinsEveryMs = 1000
+
+// ownKeyring is a keyring with which this device writes, and the readers for whom it was derived.
+type ownKeyring struct {
+	keys     *Keys
+	state    *roomState
+	audience *audience
+	ring     *keyring
+
+	// untilMs is the time at which the first reader expires.
+	untilMs    uint64
+	comparedMs uint64
+}
+
+// newOwnKeyring verifies the readers of a room, and derives this device's keyring for its messages or its state.
+func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) (*ownKeyring, error) {
+	o := &ownKeyring{keys: k, state: k.state(room), untilMs: math.MaxUint64, comparedMs: nowMs()}
+	var err error
+	if o.audience, err = k.readAudience(ctx, room); err != nil {
+		return nil, err
+	}
+	if !o.audience.roster.usesKeyrings() {
+		return nil, NoKeyrings(o.audience.roster.subject)
+	}
+	o.audience.terms.IsForState = isForState
+	if o.ring, err = k.deriveKeyring(o.audience.terms); err != nil {
+		return nil, err
+	}
+
+	for _, to := range o.audience.recipients {
+		if expiry := to.bundle.GetExpiresMs(); expiry > 0 {
+			o.untilMs = min(o.untilMs, expiry)
+		}
+	}
+	return o, nil
+}
+
+// storeForSchedule stores a keyring for one schedule with one body. Later members are given the keyrings of current
+// entries, and a shared one would also open the messages that other schedules have published before they joined.
+func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []byte) (*keyring, error) {
+	nameSum := signed.Sum([]byte(name))
+	bodySum := signed.Sum(body)
+	terms := proto.CloneOf(o.ring.terms)
+	// Only this device can compute the hash, so nobody can test a guess of the body against it.
+	key := derive(o.keys.identity.Signer.Seed(), "schedules")
+	terms.AudienceHash = derive(key, string(slices.Concat(nameSum[:], bodySum[:], signed.Encode(o.ring.terms))))
+	ring, err := o.keys.deriveKeyring(terms)
+	if err != nil {
+		return nil, err
+	}
+
+	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring}).put(ctx)
+	if errors.Is(err, fault.QuotaExceeded) {
+		const remedy = "each schedule needs a keyring of its own, unless the room shares its history"
+		return nil, fault.Advise(fault.Of(err), remedy)
+	}
+	return ring, err
+}
+
+// put stores the keyring with a wrap for each reader but this device, which derives it.
+func (o *ownKeyring) put(ctx context.Context) error {
+	if signed.HashOf(o.audience.stored) == o.ring.id {
+		return nil
+	}
+	isOwn := func(to recipient) bool { return bytes.Equal(to.name.DeviceId, o.keys.identity.Device.DeviceId) }
+	rest := slices.DeleteFunc(slices.Clone(o.audience.recipients), isOwn)
+	for {
+		count := min(len(rest), wrapsPerRequest)
+		_, err := v1.NewKeyringServiceClient(o.keys.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
+			Keyring: o.ring.document,
+			Actor:   o.keys.proof,
+			Wraps:   o.keys.wraps(o.ring, rest[:count]),
+			HasMore: count < len(rest),
+		})
+		if rest = rest[count:]; err != nil || len(rest) == 0 {
+			return err
+		}
+	}
+}
+
+// isCurrent reports whether the keyring may encrypt more. Nodes reject an outdated keyring, but a writer does not rely
+// on that: it also gives up once this device has seen a later roster. It is not safe for concurrent use.
+func (o *ownKeyring) isCurrent() bool {
+	made := o.audience.roster
+	now := nowMs()
+	if now-o.comparedMs >= comparePinsEveryMs {
+		o.comparedMs = now
+		var pin roomPin
+		_, err := o.keys.pins.load(roomRecord(made.room), &pin)
+		if err != nil || pin.Anchors.pin().Hash != made.anchor {
+			o.untilMs = 0
+		}
+	}
+	r := o.state.roster.Load()
+	return r != nil && r.head() == made.head() && r.epoch() == made.epoch() && r.history == made.history &&
+		now < o.untilMs
+}

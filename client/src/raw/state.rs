@@ -1,0 +1,92 @@
+//! The calls of `StateService`, and the writers under which a client's writes are safe to repeat.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tonic::{Code, Response};
+use unibus_proto::limits::STATE_WRITER_LIFETIME;
+use unibus_proto::v1;
+use unibus_proto::v1::state_service_client::StateServiceClient;
+
+use crate::transport::core::{CallFuture, Core, Rpc, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::random;
+use crate::{Client, Error, ErrorCode, Platform};
+
+/// Longest time for which a write is repeated: well within the time for which nodes remember its answer.
+const REPEAT_MAX: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
+
+unary!(read get_state, StateServiceClient, get_state, v1::GetStateRequest, v1::GetStateResponse);
+unary!(read list_state, StateServiceClient, list_state, v1::ListStateRequest, v1::ListStateResponse);
+unary!(wait watch_state, StateServiceClient, watch_state, v1::WatchStateRequest, v1::WatchStateResponse);
+unary!(renew_lock, StateServiceClient, renew_lock, v1::RenewLockRequest, v1::RenewLockResponse);
+unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::FindMissingWrapsRequest, v1::FindMissingWrapsResponse);
+
+/// The writers of a client that have no write in flight, each with the number of its last write.
+#[derive(Default)]
+pub(crate) struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
+
+impl<P: Platform> Client<P> {
+    /// Returns whether a room has keys, locks or schedules, as `kind` selects, if the node is to be believed. Unlike
+    /// opening the room's state, this needs no key store and enables no feature of the cluster.
+    pub async fn has_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<bool, Error> {
+        Ok(self.count_state(room, kind).await?.0 > 0)
+    }
+
+    /// Like [`has_state`](Self::has_state), but counts the entries of the first page, which has up to 2 MiB. The flag is
+    /// true if more may follow.
+    pub async fn count_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<(usize, bool), Error> {
+        if room.feature_level < unibus_machine::STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
+            return Ok((0, false));
+        }
+        let request = v1::ListStateRequest { room_id: room.room_id.clone(), kind: kind.into(), ..Default::default() };
+        let page = self.core.list_state(&self.core.target(Target::Any), request).await?;
+        Ok((page.entries.len(), page.has_more))
+    }
+}
+
+impl<P: Platform> Core<P> {
+    /// Fails unless the cluster supports state. A read makes a node enable the feature, or name the nodes that are too old.
+    pub(crate) async fn enable_state(&self, room_id: &Bytes) -> Result<(), Error> {
+        let request =
+            v1::GetStateRequest { room_id: room_id.clone(), kind: v1::StateKind::Key.into(), name: "-".into() };
+        let attempt = |rpc: Rpc| -> CallFuture<bool> {
+            let request = rpc.request(request.clone());
+            Box::pin(async move {
+                match StateServiceClient::new(rpc.channel).get_state(request).await {
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(false)),
+                    answer => answer.map(|answer| answer.map(|_| true)),
+                }
+            })
+        };
+        match self.read(&self.target(Target::Any), attempt).await {
+            Ok(false) => {
+                let message = "keys, locks and schedules: the node is too old to know them; upgrade all nodes. `unibusctl \
+                               status` shows their versions";
+                Err(Error::new(ErrorCode::VersionSkew, message))
+            }
+            // A user who may only publish can still write.
+            Err(error) if error.code != ErrorCode::RoomNotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a write under a writer of this client. The writer of a cancelled write is not used again.
+    pub(crate) async fn write_state(
+        &self,
+        target: &Target,
+        request: v1::WriteStateRequest,
+    ) -> Result<v1::WriteStateResponse, Error> {
+        let idle = self.writers.0.lock().pop();
+        let (writer, last) = idle.unwrap_or_else(|| (random(&self.platform), 0));
+        let request = v1::WriteStateRequest { writer_id: writer.to_vec().into(), number: last + 1, ..request };
+        let attempt = |rpc: Rpc| -> CallFuture<_> {
+            let request = rpc.request(request.clone());
+            Box::pin(async move { StateServiceClient::new(rpc.channel).write_state(request).await })
+        };
+        let answer = self.call_within(REPEAT_MAX, target, attempt).await;
+        self.writers.0.lock().push((writer, request.number));
+        answer
+    }
+}

@@ -1,0 +1,121 @@
+//! Bounded reads for programs that show a room's state to people: one page of entries, and the history of one key.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use unibus_proto::limits::STATE_HISTORY_LIFETIME;
+use unibus_proto::v1::{GetStateRequest, ListStateRequest, StateEntry, StateKind};
+
+use super::watch::check_selected;
+use super::{Change, Entry, RoomState, StateError};
+use crate::e2e::Rank;
+use crate::{Error, Platform};
+
+/// Nodes do not say how far back a room's changes reach, so ever shorter spans are tried. The last one is a second.
+const HISTORY_DIVISORS: [u32; 6] = [1, 2, 6, 30, 360, 3_600];
+/// A revision is at least its time in milliseconds multiplied by this.
+const REVISIONS_PER_MS: u64 = 1_000;
+
+/// A page of entries.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct EntryPage {
+    /// The entries in ascending order of name, including those whose values cannot be read.
+    pub entries: Vec<Entry>,
+    /// True if more entries may follow the last one.
+    pub has_more: bool,
+}
+
+/// The recent changes of one key.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct History {
+    /// The puts and removals, newest first. Replaced values are verified, but the order is that which the node states.
+    pub changes: Vec<Change>,
+    /// The time after which no change is missing, in milliseconds since the Unix epoch. `None` if all are there.
+    pub since_ms: Option<u64>,
+}
+
+impl<P: Platform> RoomState<P> {
+    /// Returns up to `count` entries whose names begin with `prefix` and follow `after`. Each page is linearizable, but
+    /// unlike [`list_of`](Self::list_of), several pages do not show one moment.
+    pub async fn page_of(
+        &self,
+        kind: StateKind,
+        prefix: &str,
+        after: &str,
+        count: usize,
+    ) -> Result<EntryPage, StateError> {
+        let least_bases = match &self.inner.seals {
+            Some(seals) if kind == StateKind::Key => self.inner.bases.of_prefix(seals.sealer(), prefix).await?,
+            _ => BTreeMap::new(),
+        };
+        let room_id = self.inner.room.to_bytes();
+        let request = ListStateRequest { room_id, kind: kind.into(), prefix: prefix.into(), after: after.into() };
+        let page = self.core().list_state(&self.target(), request).await?;
+        check_selected(&page.entries, kind, prefix)?;
+        self.note_position(page.position);
+
+        let has_more = page.has_more || page.entries.len() > count;
+        let mut entries = Vec::new();
+        for stored in page.entries.into_iter().take(count) {
+            let least_basis = least_bases.get(&stored.name).copied().unwrap_or_default();
+            entries.push(self.open_entry(stored, least_basis).await?);
+        }
+        self.save_bases().await;
+        Ok(EntryPage { entries, has_more })
+    }
+
+    /// Returns up to `count` of the newest changes of a key. A room keeps its changes for about an hour.
+    pub async fn history(&self, key: &str, count: usize) -> Result<History, StateError> {
+        let end = self.position_now(key).await?;
+        let now_ms = self.core().cluster_ms();
+        let spans = HISTORY_DIVISORS.map(|divisor| (STATE_HISTORY_LIFETIME / divisor).as_millis() as u64);
+        let starts = spans.map(|span_ms| Some(now_ms.saturating_sub(span_ms)));
+
+        for start_ms in [None].into_iter().chain(starts) {
+            let start = start_ms.map_or(0, |ms| ms.saturating_mul(REVISIONS_PER_MS).min(end));
+            let Some(mut stored) = self.last_changes(key, start..end, count.saturating_add(1)).await? else { continue };
+            let left_out = if stored.len() > count { stored.pop_front() } else { None };
+
+            let mut changes = Vec::new();
+            for change in stored.into_iter().rev() {
+                changes.push(match change.content {
+                    Some(_) => Change::Put(self.open_entry(change, Rank::default()).await?.into()),
+                    None => Change::removal(change),
+                });
+            }
+            return Ok(History { changes, since_ms: left_out.map(|change| change.time_ms).or(start_ms) });
+        }
+        Ok(History { changes: Vec::new(), since_ms: Some(now_ms) })
+    }
+
+    /// The position of a linearizable read.
+    async fn position_now(&self, key: &str) -> Result<u64, Error> {
+        let request =
+            GetStateRequest { room_id: self.inner.room.to_bytes(), kind: StateKind::Key.into(), name: key.into() };
+        Ok(self.core().get_state(&self.target(), request).await?.position)
+    }
+
+    /// The last changes of a key between two positions, oldest first; `None` if the room no longer has them all.
+    async fn last_changes(
+        &self,
+        key: &str,
+        positions: Range<u64>,
+        count: usize,
+    ) -> Result<Option<VecDeque<StateEntry>>, Error> {
+        let mut last = VecDeque::new();
+        let mut position = positions.start;
+        while position < positions.end {
+            let answer = self.changes(StateKind::Key, key, position, Duration::ZERO).await?;
+            if answer.is_reset || answer.position <= position {
+                return Ok(None);
+            }
+            last.extend(answer.changes.into_iter().filter(|change| change.name == key));
+            last.drain(..last.len().saturating_sub(count));
+            position = answer.position;
+        }
+        Ok(Some(last))
+    }
+}

@@ -1,0 +1,95 @@
+//! A key, a lock or a schedule as a program sees it.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Header, StateEntry, StateKind};
+
+use super::{Unreadable, When};
+use crate::e2e::{Rank, Refusal};
+
+/// A key, a held lock or a schedule.
+#[derive(Clone, PartialEq)]
+pub struct Entry {
+    /// Its name.
+    pub name: String,
+    /// The revision of its last change. For a lock this is the fencing token.
+    pub revision: u64,
+    /// The user who made that change.
+    pub user: String,
+    /// The time of that change, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The time at which a key or lock expires, or a schedule fires next, in milliseconds since the Unix epoch.
+    pub due_ms: Option<u64>,
+    value: Result<Bytes, Unreadable>,
+    pub(super) stored: StateEntry,
+}
+
+impl Entry {
+    pub(super) fn new(room: &Subject, mut stored: StateEntry, value: Result<Bytes, Refusal>) -> Self {
+        stored.content.iter_mut().for_each(|content| content.body.clear());
+        let unreadable =
+            |refusal| Unreadable { room: room.to_string(), kind: stored.kind(), name: stored.name.clone(), refusal };
+        Self {
+            name: stored.name.clone(),
+            revision: stored.revision,
+            user: stored.user.clone(),
+            time_ms: stored.time_ms,
+            due_ms: Some(stored.due_ms).filter(|due_ms| *due_ms > 0),
+            value: value.map_err(unreadable),
+            stored,
+        }
+    }
+
+    /// The kind of the entry.
+    pub fn kind(&self) -> StateKind {
+        self.stored.kind()
+    }
+
+    /// The value of a key or a lock, or the body of a schedule's messages.
+    pub fn value(&self) -> Result<&Bytes, Unreadable> {
+        self.value.as_ref().map_err(Clone::clone)
+    }
+
+    /// The time to live with which a key or a lock was written.
+    pub fn ttl(&self) -> Option<Duration> {
+        self.stored.terms().map(|terms| Duration::from_millis(terms.ttl_ms)).filter(|ttl| !ttl.is_zero())
+    }
+
+    /// The times of a schedule.
+    pub fn when(&self) -> Option<When> {
+        self.stored.timetable().cloned().map(When)
+    }
+
+    /// The headers of a schedule's messages.
+    pub fn headers(&self) -> &[Header] {
+        self.stored.terms().map_or(&[], |terms| &terms.headers)
+    }
+
+    /// The number of messages that a schedule has published since it was put.
+    pub fn firings(&self) -> u64 {
+        self.stored.firings
+    }
+
+    /// The reason why a schedule has stopped firing. Putting it again resumes it.
+    pub fn suspended(&self) -> Option<&str> {
+        Some(self.stored.suspended.as_str()).filter(|reason| !reason.is_empty())
+    }
+
+    pub(super) fn is_refused_as(&self, refusal: Refusal) -> bool {
+        self.value.as_ref().is_err_and(|unreadable| unreadable.refusal == refusal)
+    }
+
+    pub(super) fn rank(&self) -> Rank {
+        self.stored.content.as_ref().map(Rank::of).unwrap_or_default()
+    }
+}
+
+/// Leaves out the value, which may be a secret.
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entry").field("name", &self.name).field("revision", &self.revision).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,319 @@
+//! Acquiring a lock, and keeping it.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
+
+use super::watch::WAIT;
+use super::write::unexpected;
+use super::{RoomState, StateError, Write};
+use crate::transport::platform::timeout;
+use crate::{Error, Platform, TokioPlatform};
+
+const TTL_DEFAULT: Duration = Duration::from_secs(15);
+/// A holder gives up this long before the lock can expire, because log time can jump that far when the leader changes.
+const MARGIN: Duration = Duration::from_secs(2);
+/// Longest sleep. Timers stand still while the machine is suspended, so the clock is read again after each.
+const NAP: Duration = Duration::from_millis(250);
+
+/// A request for a lock, which is made when it is awaited. If that is cancelled, a lock that is granted meanwhile is
+/// released in the background.
+#[must_use = "a lock is not acquired unless this is awaited"]
+pub struct Acquire<P: Platform = TokioPlatform> {
+    state: RoomState<P>,
+    name: String,
+    ttl: Duration,
+    value: Bytes,
+    wait: Option<Duration>,
+}
+
+impl<P: Platform> Acquire<P> {
+    pub(super) fn new(state: RoomState<P>, name: &str) -> Self {
+        Self { state, name: name.into(), ttl: TTL_DEFAULT, value: Bytes::new(), wait: None }
+    }
+
+    /// Sets the time after which the lock of a holder that has died is free: 10 to 300 s, by default 15 s.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Sets a value that others can read while the lock is held, such as the address of an elected leader.
+    pub fn value(mut self, value: impl Into<Bytes>) -> Self {
+        self.value = value.into();
+        self
+    }
+
+    /// Gives up with [`StateError::LockHeld`] after this time. Zero tries once.
+    pub fn wait(mut self, wait: Duration) -> Self {
+        self.wait = Some(wait);
+        self
+    }
+
+    /// Waits for the lock until `stop` resolves, and returns `None` then. Unlike a cancellation, this awaits the answer to
+    /// a request that is under way, so a program that is about to end can release a lock that it was just granted.
+    pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
+        let platform = &self.state.core().platform;
+        let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
+        let mut stop = pin!(stop);
+        while stop.as_mut().now_or_never().is_none() {
+            let refusal = match self.ask().await {
+                Ok(Ok(lock)) => return Ok(Some(lock)),
+                Ok(Err(answer)) => Ok(answer),
+                Err(error) => Err(error),
+            };
+            tokio::select! {
+                biased;
+                () = &mut stop => break,
+                waited = self.await_turn(refusal, ends) => waited?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits until the next request is worthwhile, or fails with the refusal if there is to be none.
+    async fn await_turn(
+        &self,
+        answer: Result<WriteStateResponse, StateError>,
+        ends: Duration,
+    ) -> Result<(), StateError> {
+        let platform = &self.state.core().platform;
+        let Err(refusal) = async { self.await_holder(answer?, ends).await }.await;
+        let left = ends.saturating_sub(platform.now());
+        match refusal {
+            StateError::Failed(error) if !error.is_transient() => return Err(error.into()),
+            _ if left.is_zero() => return Err(refusal),
+            StateError::LocksPaused { remaining } => platform.sleep(remaining.min(left)).await,
+            StateError::Failed(error) => {
+                tracing::warn!(lock = self.name, %error, "a request for a lock waits for the cluster");
+                platform.sleep(NAP.min(left)).await;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Turns the nodes' refusal into an error. If the lock is held, it first waits for a change or the time `ends`.
+    async fn await_holder(&self, answer: WriteStateResponse, ends: Duration) -> Result<Infallible, StateError> {
+        let name = &self.name;
+        match answer.outcome() {
+            WriteOutcome::ConditionFailed => {
+                self.await_change(answer.position, ends).await?;
+                Err(StateError::LockHeld { name: name.clone(), token: answer.revision })
+            }
+            WriteOutcome::LocksPaused => {
+                Err(StateError::LocksPaused { remaining: Duration::from_millis(answer.paused_ms) })
+            }
+            _ => Err(unexpected(&answer)),
+        }
+    }
+
+    /// Returns the lock, or else the nodes' answer. A task makes the request, so that a lock which is granted after the
+    /// caller has gone is dropped, and thereby released.
+    async fn ask(&self) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
+        let state = self.state.clone();
+        let name = self.name.clone();
+        let ttl = self.ttl;
+        let write = Write::new(state.clone(), StateKind::Lock, &name, Some(self.value.clone())).ttl(ttl);
+        let asking = async move {
+            let sent = state.core().platform.now_with_suspensions();
+            let answer = write.decide().await?;
+            if answer.outcome() != WriteOutcome::Done {
+                return Ok(Err(answer));
+            }
+            let fence = Fence { lock: name, token: answer.revision };
+            Lock::keep(Keeper { state, fence, ttl, held_until: Mutex::default() }, sent).await.map(Ok)
+        };
+
+        let (answer, answered) = oneshot::channel();
+        self.state.core().platform.spawn(Box::pin(async move { drop(answer.send(asking.await)) }));
+        answered.await.unwrap_or_else(|_| Err(Error::lost("the request for a lock ended without an answer").into()))
+    }
+
+    async fn await_change(&self, mut position: u64, ends: Duration) -> Result<(), Error> {
+        loop {
+            let left = ends.saturating_sub(self.state.core().platform.now());
+            if left.is_zero() {
+                return Ok(());
+            }
+            let answer = self.state.changes(StateKind::Lock, &self.name, position, WAIT.min(left)).await?;
+            let last = answer.changes.iter().rfind(|change| change.name == self.name);
+            if answer.is_reset || last.is_some_and(|change| change.content.is_none()) {
+                return Ok(());
+            }
+            position = answer.position;
+        }
+    }
+}
+
+impl<P: Platform> IntoFuture for Acquire<P> {
+    type Output = Result<Lock<P>, StateError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { Ok(self.until(pending()).await?.expect("the wait is never stopped")) })
+    }
+}
+
+/// A held lock, which a background task renews. Dropping it releases it in the background.
+///
+/// A holder that is paused can outlive its lock without noticing. Only a write that checks the [fence](Self::fence) is
+/// safe against that.
+pub struct Lock<P: Platform = TokioPlatform> {
+    keeper: Arc<Keeper<P>>,
+    /// Sending ends the renewals; dropping also releases the lock.
+    stop: oneshot::Sender<()>,
+}
+
+struct Keeper<P: Platform> {
+    state: RoomState<P>,
+    fence: Fence,
+    ttl: Duration,
+    /// The time until which the lock is certainly held; zero once it is lost.
+    held_until: Mutex<Duration>,
+}
+
+impl<P: Platform> Keeper<P> {
+    fn now(&self) -> Duration {
+        self.state.core().platform.now_with_suspensions()
+    }
+
+    /// Renews the lock, and returns the time of sending if it is still held.
+    async fn renew(&self) -> Result<Option<Duration>, Error> {
+        let sent = self.now();
+        match self.state.renew_lock(self.fence.clone()).await {
+            Ok(()) => Ok(Some(sent)),
+            Err(StateError::LockLost { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Renews the lock after each third of its time to live, until it is lost.
+    async fn keep_renewing(&self, mut sent: Duration) {
+        let platform = &self.state.core().platform;
+        loop {
+            while self.now() < sent + self.ttl / 3 {
+                platform.sleep(NAP).await;
+            }
+            let until = *self.held_until.lock();
+            match timeout(platform, until.saturating_sub(self.now()), self.renew()).await {
+                // Once the holder may have been told that the lock is lost, it stays lost.
+                _ if self.now() >= until => return,
+                Some(Ok(Some(renewed))) => {
+                    sent = renewed;
+                    *self.held_until.lock() = sent + self.ttl - MARGIN;
+                }
+                Some(Err(error)) if error.is_transient() => platform.sleep(NAP).await,
+                _ => return,
+            }
+        }
+    }
+
+    async fn release(&self) -> Result<(), StateError> {
+        self.state.release_lock(self.fence.clone()).await
+    }
+}
+
+impl<P: Platform> Lock<P> {
+    /// Begins to renew a lock whose request was sent at `sent`.
+    async fn keep(keeper: Keeper<P>, mut sent: Duration) -> Result<Self, StateError> {
+        // The answer may have taken most of the time to live, for example during an election.
+        while keeper.now() >= sent + keeper.ttl / 2 {
+            sent = keeper.renew().await?.ok_or_else(|| StateError::LockLost { name: keeper.fence.lock.clone() })?;
+        }
+        let keeper = Arc::new(keeper);
+        *keeper.held_until.lock() = sent + keeper.ttl - MARGIN;
+        let (stop, stopped) = oneshot::channel();
+
+        let task = keeper.clone();
+        keeper.state.core().platform.spawn(Box::pin(async move {
+            let is_released_by_owner = tokio::select! {
+                biased;
+                stopped = stopped => stopped.is_ok(),
+                () = task.keep_renewing(sent) => {
+                    // The holder may still be stopping its work, so the lock is left to expire.
+                    *task.held_until.lock() = Duration::ZERO;
+                    return;
+                }
+            };
+            if !is_released_by_owner && let Err(error) = task.release().await {
+                tracing::debug!(%error, "a dropped lock was not released, and will expire");
+            }
+        }));
+        Ok(Self { keeper, stop })
+    }
+
+    /// The fencing token. It is higher than that of every earlier holder.
+    pub fn token(&self) -> u64 {
+        self.keeper.fence.token
+    }
+
+    /// The condition for [`Write::fence`] that this lock is still held.
+    pub fn fence(&self) -> Fence {
+        self.keeper.fence.clone()
+    }
+
+    /// The time for which the lock cannot expire, even if no further renewal succeeds; zero once it counts as lost.
+    pub fn remaining(&self) -> Duration {
+        self.keeper.held_until.lock().saturating_sub(self.keeper.now())
+    }
+
+    /// Resolves when the lock counts as lost: it was broken, or it could not be renewed and will expire in two seconds.
+    ///
+    /// Cancel safe.
+    pub async fn lost(&self) {
+        self.remains_at_most(Duration::ZERO).await;
+    }
+
+    /// Resolves when at most this time [remains](Self::remaining), for a holder that needs time to stop.
+    ///
+    /// Cancel safe.
+    pub async fn remains_at_most(&self, time: Duration) {
+        while self.remaining() > time {
+            self.keeper.state.core().platform.sleep(NAP.min(self.remaining().saturating_sub(time))).await;
+        }
+    }
+
+    /// Releases the lock. The error is [`StateError::LockLost`] if it was no longer held.
+    pub async fn release(self) -> Result<(), StateError> {
+        self.stop.send(()).ok();
+        self.keeper.release().await
+    }
+
+    /// Ends the renewals without releasing the lock, for a holder that outlives this program or this value. The lock
+    /// then expires, unless the holder calls [`RoomState::renew_lock`].
+    pub fn detach(self) -> Fence {
+        self.stop.send(()).ok();
+        self.keeper.fence.clone()
+    }
+}
+
+impl<P: Platform> RoomState<P> {
+    /// Makes a [detached](Lock::detach) lock last for its time to live, counted from the start of this call. The error
+    /// is [`StateError::LockLost`] unless this user holds the lock with that token.
+    pub async fn renew_lock(&self, fence: Fence) -> Result<(), StateError> {
+        let name = fence.lock.clone();
+        let request = RenewLockRequest { room_id: self.inner.room.to_bytes(), fence: Some(fence) };
+        let answer = self.core().renew_lock(&self.target(), request).await?;
+        if answer.is_held { Ok(()) } else { Err(StateError::LockLost { name }) }
+    }
+
+    /// Releases a [detached](Lock::detach) lock. The error is [`StateError::LockLost`] if it is not held with that
+    /// token. A user who manages the room can release the locks of others too.
+    pub async fn release_lock(&self, fence: Fence) -> Result<(), StateError> {
+        match self.break_lock(&fence.lock).if_revision(fence.token).await {
+            Ok(written) if written.revision > 0 => Ok(()),
+            Ok(_) | Err(StateError::ConditionFailed { .. }) => Err(StateError::LockLost { name: fence.lock }),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! Snapshots of entries, and the changes that follow them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_proto::code::Outcome;
+use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
+use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
+
+use super::{Entry, RoomState, StateError};
+use crate::e2e::{Rank, Refusal};
+use crate::{Error, ErrorCode, Platform, TokioPlatform};
+
+/// Wait of one call. It is shorter than the silence after which a call is given up.
+pub(super) const WAIT: Duration = Duration::from_secs(2);
+/// Pause after the cluster could not be reached for the whole time limit of a call.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
+/// Attempts at a snapshot. One fails if the room drops changes faster than its pages are read.
+const SNAPSHOTS_MAX: u32 = 8;
+
+/// Missing keyrings that a watch keeps looking for. A member gives all that it has at once, so a few suffice.
+const PENDING_MAX: usize = 8;
+
+/// Entries as they were at one moment.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// The moment, from which [`Watch::after`] continues.
+    pub revision: u64,
+    /// The entries in ascending order of name, including those whose values cannot be read.
+    pub entries: Vec<Entry>,
+}
+
+/// An item of a watch.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Change {
+    /// All entries. They replace whatever the program knew. A watch begins with this, and sends it again if it has fallen
+    /// behind the changes that the room keeps, if the cluster was restored, or if values that were unreadable for want of a
+    /// key, or because they were older, can now be read.
+    Snapshot(Snapshot),
+    /// An entry was put.
+    Put(Box<Entry>),
+    /// An entry was removed.
+    Removed {
+        /// Its name.
+        name: String,
+        /// The revision of the removal.
+        revision: u64,
+        /// The user who removed it; `None` if it has expired, or is a schedule that has fired for the last time.
+        user: Option<String>,
+    },
+}
+
+impl Change {
+    /// The change for a stored one that has no content.
+    pub(super) fn removal(change: StateEntry) -> Self {
+        let user = Some(change.user).filter(|user| !user.is_empty());
+        Self::Removed { name: change.name, revision: change.revision, user }
+    }
+
+    /// The revision from which [`Watch::after`] continues.
+    pub fn revision(&self) -> u64 {
+        match self {
+            Self::Snapshot(Snapshot { revision, .. }) | Self::Removed { revision, .. } => *revision,
+            Self::Put(entry) => entry.revision,
+        }
+    }
+}
+
+/// Follows entries through failures of nodes, and misses no change without saying so.
+pub struct Watch<P: Platform = TokioPlatform> {
+    state: RoomState<P>,
+    kind: StateKind,
+    prefix: String,
+    /// The position after the changes in `fetched`; `None` if a snapshot comes next.
+    position: Option<u64>,
+    fetched: VecDeque<StateEntry>,
+    /// The least basis that the next value of each key may have.
+    least_bases: BTreeMap<String, Rank>,
+    /// For each keyring that this device lacked, an entry that was delivered as unreadable for that reason.
+    pending: BTreeMap<Bytes, StateEntry>,
+    /// The generation of `least_bases`.
+    generation: u64,
+    /// True if a value was delivered as `ROLLBACK` since the last snapshot began.
+    has_refused_old: bool,
+    has_begun: bool,
+}
+
+impl<P: Platform> Watch<P> {
+    pub(super) fn new(state: RoomState<P>, kind: StateKind, prefix: &str) -> Self {
+        let prefix = prefix.into();
+        Self {
+            generation: state.inner.bases.generation(),
+            has_refused_old: false,
+            state,
+            kind,
+            prefix,
+            position: None,
+            fetched: VecDeque::new(),
+            least_bases: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            has_begun: false,
+        }
+    }
+
+    /// Continues after a revision that an earlier watch has reached. A snapshot comes first only if the room no longer has
+    /// all changes since then.
+    #[must_use]
+    pub fn after(mut self, revision: u64) -> Self {
+        self.position = Some(revision);
+        self
+    }
+
+    /// Waits for the next item. Once the cluster has answered, the watch waits out any outage. After an error, such as a
+    /// lost right to read, another call tries again at the same place.
+    ///
+    /// Cancel safe.
+    pub async fn next(&mut self) -> Result<Change, StateError> {
+        loop {
+            match self.advance().await {
+                Ok(Some(change)) => return Ok(change),
+                Ok(None) => {}
+                Err(error) if error.is_transient() && self.has_begun => {
+                    tracing::warn!(room = %self.state.subject(), %error, "a watch waits for the cluster");
+                    self.state.core().platform.sleep(OUTAGE_PAUSE).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    async fn advance(&mut self) -> Result<Option<Change>, Error> {
+        if let Some(change) = self.fetched.front().cloned() {
+            let change = self.open(change).await?;
+            self.fetched.pop_front();
+            return Ok(Some(change));
+        }
+        let Some(position) = self.position else {
+            return self.snapshot().await.map(|snapshot| Some(Change::Snapshot(snapshot)));
+        };
+        if self.has_got_keys().await? || (self.has_refused_old && self.state.refresh_bases().await? > self.generation) {
+            self.position = None;
+            return Ok(None);
+        }
+        self.state.save_bases().await;
+        let answer = self.state.changes(self.kind, &self.prefix, position, WAIT).await?;
+        self.has_begun = true;
+        self.position = (!answer.is_reset).then_some(answer.position);
+        self.fetched = answer.changes.into();
+        Ok(None)
+    }
+
+    async fn open(&mut self, change: StateEntry) -> Result<Change, Error> {
+        if change.content.is_none() {
+            return Ok(Change::removal(change));
+        }
+        let entry = self.open_put(change).await?;
+        self.expect_above(&entry);
+        Ok(Change::Put(entry.into()))
+    }
+
+    async fn open_put(&mut self, stored: StateEntry) -> Result<Entry, Error> {
+        let least_basis = self.least_bases.get(&stored.name).copied().unwrap_or_default();
+        let entry = self.state.open_entry(stored.clone(), least_basis).await?;
+        self.has_refused_old |= entry.is_refused_as(Refusal::Rollback);
+        if entry.is_refused_as(Refusal::KeyPending) && self.pending.len() < PENDING_MAX {
+            self.pending.insert(stored.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default(), stored);
+        }
+        Ok(entry)
+    }
+
+    /// Returns whether this device has been given a keyring that it lacked for an entry that was delivered.
+    async fn has_got_keys(&self) -> Result<bool, Error> {
+        for stored in self.pending.values() {
+            if !self.state.open_entry(stored.clone(), Rank::default()).await?.is_refused_as(Refusal::KeyPending) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Notes that the next value of a key must be a newer one.
+    fn expect_above(&mut self, entry: &Entry) {
+        if self.kind == StateKind::Key && self.state.inner.seals.is_some() && entry.value().is_ok() {
+            if self.least_bases.len() as u64 >= 2 * ROOM_STATE_ENTRIES_MAX {
+                self.least_bases.pop_first();
+            }
+            self.least_bases.insert(entry.name.clone(), entry.rank().of_successor());
+        }
+    }
+
+    /// Reads a snapshot, after which the watch continues.
+    pub(super) async fn snapshot(&mut self) -> Result<Snapshot, Error> {
+        if let Some(seals) = self.state.inner.seals.as_ref().filter(|_| self.kind == StateKind::Key) {
+            self.generation = self.state.refresh_bases().await?;
+            self.least_bases = self.state.inner.bases.of_prefix(seals.sealer(), &self.prefix).await?;
+        }
+        for _ in 0..SNAPSHOTS_MAX {
+            let Some((revision, stored)) = self.read_pages().await? else { continue };
+            self.pending.clear();
+            self.has_refused_old = false;
+            let mut entries = Vec::with_capacity(stored.len());
+            for entry in stored.into_values() {
+                entries.push(self.open_put(entry).await?);
+            }
+            self.state.save_bases().await;
+
+            entries.iter().for_each(|entry| self.expect_above(entry));
+            self.position = Some(revision);
+            self.has_begun = true;
+            return Ok(Snapshot { revision, entries });
+        }
+        let message = format!(
+            "list the state of {}: it changes faster than this client reads it; choose a longer prefix, or try again later",
+            self.state.subject()
+        );
+        Err(Error::new(ErrorCode::Overloaded, message))
+    }
+
+    /// Reads all pages, and applies the changes that were made meanwhile. `None` if the room no longer has those.
+    async fn read_pages(&self) -> Result<Option<(u64, BTreeMap<String, StateEntry>)>, Error> {
+        let room_id = self.state.inner.room.to_bytes();
+        let mut request =
+            ListStateRequest { room_id, kind: self.kind.into(), prefix: self.prefix.clone(), after: String::new() };
+        let mut entries = BTreeMap::new();
+        let mut first_position = None;
+        let end = loop {
+            let page = self.state.core().list_state(&self.state.target(), request.clone()).await?;
+            check_selected(&page.entries, self.kind, &self.prefix)?;
+            let first = *first_position.get_or_insert(page.position);
+            let last_name = page.entries.last().map(|entry| entry.name.clone());
+            entries.extend(
+                page.entries.into_iter().filter(|entry| entry.revision <= first).map(|it| (it.name.clone(), it)),
+            );
+            match last_name.filter(|name| page.has_more && *name > request.after) {
+                Some(name) => request.after = name,
+                None => break page.position,
+            }
+        };
+
+        let mut position = first_position.unwrap_or(end);
+        while position < end {
+            let answer = self.state.changes(self.kind, &self.prefix, position, Duration::ZERO).await?;
+            if answer.is_reset || answer.position <= position {
+                return Ok(None);
+            }
+            for change in answer.changes {
+                entries.remove(&change.name);
+                entries.extend(change.content.is_some().then(|| (change.name.clone(), change)));
+            }
+            position = answer.position;
+        }
+        self.state.note_position(position);
+        Ok(Some((position, entries)))
+    }
+}
+
+impl<P: Platform> RoomState<P> {
+    /// Makes one call for the changes after a position.
+    pub(super) async fn changes(
+        &self,
+        kind: StateKind,
+        prefix: &str,
+        after: u64,
+        wait: Duration,
+    ) -> Result<WatchStateResponse, Error> {
+        let room_id = self.inner.room.to_bytes();
+        let request = WatchStateRequest {
+            room_id,
+            kind: kind.into(),
+            prefix: prefix.into(),
+            after,
+            wait_ms: wait.as_millis() as u32,
+        };
+        let answer = self.core().watch_state(&self.target(), request).await;
+        let answer = answer.map_err(|error| Error { outcome: Outcome::None, ..error })?;
+        check_selected(&answer.changes, kind, prefix)?;
+        self.note_position(answer.position);
+        Ok(answer)
+    }
+}
+
+/// Refuses entries that were not asked for. Their signatures may be good, so that only this check notices them.
+pub(super) fn check_selected(entries: &[StateEntry], kind: StateKind, prefix: &str) -> Result<(), Error> {
+    let Some(other) = entries.iter().find(|entry| entry.kind() != kind || !entry.name.starts_with(prefix)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "a node has returned the {} {:?}, which was not asked for. It is faulty or compromised; use another one, and tell the \
+         cluster's admins",
+        other.kind().noun(),
+        other.name
+    );
+    Err(Error::new(ErrorCode::Corrupt, message))
+}

@@ -1,0 +1,193 @@
+//! One write of a key, a lock or a schedule, with its conditions.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use unibus_machine::check_write;
+use unibus_proto::code::Outcome;
+use unibus_proto::v1::{
+    Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
+};
+
+use super::when::millis;
+use super::{RoomState, StateError, When};
+use crate::e2e::Rank;
+use crate::{Error, ErrorCode, Platform, TokioPlatform};
+
+/// A write that is sent when it is awaited. The SDK repeats it at other nodes, and it is applied at most once.
+#[must_use = "a write does nothing unless it is awaited"]
+pub struct Write<P: Platform = TokioPlatform> {
+    state: RoomState<P>,
+    request: WriteStateRequest,
+    terms: StateTerms,
+    /// `None` deletes the entry.
+    body: Option<Bytes>,
+    ttl: Option<Duration>,
+}
+
+/// The result of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Written {
+    /// The revision of the change; 0 if there was nothing to delete.
+    pub revision: u64,
+    /// The time at which the key expires, or the schedule fires first, in milliseconds since the Unix epoch.
+    pub due_ms: Option<u64>,
+}
+
+impl<P: Platform> Write<P> {
+    pub(super) fn new(state: RoomState<P>, kind: StateKind, name: &str, body: Option<Bytes>) -> Self {
+        let room_id = state.inner.room.to_bytes();
+        let request =
+            WriteStateRequest { room_id, kind: kind.into(), name: name.into(), ..WriteStateRequest::default() };
+        Self { state, request, terms: StateTerms::default(), body, ttl: None }
+    }
+
+    pub(super) fn at(mut self, when: When) -> Self {
+        self.terms.timetable = Some(when.0);
+        self
+    }
+
+    /// Writes only if the entry has this revision, or is absent if it is 0.
+    pub fn if_revision(mut self, revision: u64) -> Self {
+        self.request.if_revision = Some(revision);
+        self
+    }
+
+    /// Writes only if the entry is absent.
+    pub fn if_absent(self) -> Self {
+        self.if_revision(0)
+    }
+
+    /// Writes only while a lock of the same room is held with this token.
+    pub fn fence(mut self, fence: Fence) -> Self {
+        self.request.fence = Some(fence);
+        self
+    }
+
+    /// Removes the key after this time, unless it is written again.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Adds a header to the messages of a schedule.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.terms.headers.push(Header { name: name.into(), value: value.into() });
+        self
+    }
+
+    /// Sends the write until nodes have decided it. They know the room by its id, and the caller by its subject.
+    pub(super) async fn decide(self) -> Result<WriteStateResponse, Error> {
+        let state = self.state.clone();
+        self.seal_and_send().await.map_err(|error| Error {
+            message: error.message.replace(&state.room_id().to_string(), state.subject().as_str()),
+            ..error
+        })
+    }
+
+    /// Content is sealed again if the room or the key has changed meanwhile.
+    async fn seal_and_send(mut self) -> Result<WriteStateResponse, Error> {
+        let name = &self.request.name;
+        if self.ttl == Some(Duration::ZERO) {
+            return Err(Error::new(
+                ErrorCode::Invalid,
+                format!("{name:?}: its time to live is 0; give a longer one, or none"),
+            ));
+        }
+        self.terms.ttl_ms = self.ttl.map_or(0, millis);
+        if self.request.kind() == StateKind::Schedule {
+            // No occurrence from before this time fires, even if the nodes' agreed time is behind.
+            let core = self.state.core();
+            self.terms.signed_ms = core.cluster_ms().min(core.platform.wall_ms());
+        }
+        self.request.content =
+            self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });
+        check_write(&self.request).map_err(|reject| Error::new(reject.error_code(), reject.message))?;
+
+        let Self { state, request, mut terms, body, .. } = self;
+        let core = state.core();
+        let kind = request.kind();
+        let needs_seal = |body: &Bytes| kind != StateKind::Lock || !body.is_empty();
+        let (Some(seals), Some(body)) = (&state.inner.seals, body.filter(needs_seal)) else {
+            return state.send(request).await;
+        };
+
+        let ends = core.platform.now() + core.config.patience;
+        if kind == StateKind::Key {
+            terms.basis = state.inner.position.load(Ordering::Relaxed);
+        }
+        while core.platform.now() < ends {
+            let renewals = seals.renewals();
+            let attempt = async {
+                let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone())).await;
+                let content = sealed.map_err(|error| Error { outcome: Outcome::None, ..error })?;
+                let rank = Rank::of(&content);
+                Ok::<_, Error>((
+                    state.send(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
+                    rank,
+                ))
+            };
+            match attempt.await {
+                // Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
+                Err(error) if error.code == ErrorCode::EpochStale => match seals.renew(renewals).await {
+                    Err(error) if error.code != ErrorCode::EpochStale => {
+                        return Err(Error { outcome: Outcome::None, ..error });
+                    }
+                    _ => {}
+                },
+                Ok((answer, _)) if answer.outcome() == WriteOutcome::BasisStale => terms.basis = answer.position,
+                Ok((answer, rank)) if answer.outcome() == WriteOutcome::Done && kind == StateKind::Key => {
+                    state.inner.bases.note(&request.name, rank, terms.ttl_ms > 0);
+                    state.save_bases().await;
+                    return Ok(answer);
+                }
+                answer => return answer.map(|(answer, _)| answer),
+            }
+        }
+        let message = format!(
+            "{:?} was not written, because others changed it or the room's members during each attempt; try again",
+            request.name
+        );
+        Err(Error::new(ErrorCode::Overloaded, message))
+    }
+}
+
+impl<P: Platform> RoomState<P> {
+    async fn send(&self, request: WriteStateRequest) -> Result<WriteStateResponse, Error> {
+        let answer = self.core().write_state(&self.target(), request).await?;
+        self.core().nodes().note_leader(self.inner.shard, answer.leader);
+        self.note_position(answer.position);
+        Ok(answer)
+    }
+}
+
+pub(super) fn unexpected(answer: &WriteStateResponse) -> StateError {
+    let message =
+        format!("the node answered a write with the unexpected outcome {}; upgrade this client", answer.outcome);
+    Error::new(ErrorCode::VersionSkew, message).into()
+}
+
+impl<P: Platform> IntoFuture for Write<P> {
+    type Output = Result<Written, StateError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let name = self.request.name.clone();
+            let lock = self.request.fence.as_ref().map(|fence| fence.lock.clone());
+            let answer = self.decide().await?;
+            let revision = answer.revision;
+            match answer.outcome() {
+                WriteOutcome::Done => {
+                    Ok(Written { revision, due_ms: Some(answer.due_ms).filter(|due_ms| *due_ms > 0) })
+                }
+                WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
+                WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),
+                _ => Err(unexpected(&answer)),
+            }
+        })
+    }
+}
