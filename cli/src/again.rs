@@ -4,6 +4,8 @@ use std::ffi::OsString;
 
 use unibus_proto::input::text::shell_word;
 
+use crate::embedded::Embedded;
+
 /// Longest command that is repeated in full, in characters; of a longer one the long words are omitted.
 const SHOWN_MAX: usize = 400;
 
@@ -12,9 +14,9 @@ const SHOWN_MAX: usize = 400;
 pub struct Again(Vec<String>);
 
 impl Again {
-    /// The command of this process.
+    /// The command of this process, or the embedded one that it is running.
     pub fn of_process() -> Self {
-        Self::of(std::env::args_os())
+        Embedded::current().map_or_else(|| Self::of(std::env::args_os()), |embedded| Self(embedded.words.clone()))
     }
 
     /// The command with these arguments, the program's name first.

@@ -8,6 +8,7 @@ use tokio::io::AsyncReadExt;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
 
+use crate::embedded::{self, Embedded};
 use crate::exit::{Failure, Result};
 
 /// The text itself, or all of standard input for `-`. Fails if it is larger than a message.
@@ -24,7 +25,7 @@ pub fn literal(argument: &str) -> Result<Vec<u8>> {
 pub async fn read_stdin() -> Result<Vec<u8>> {
     let mut body = Vec::new();
     // One byte more than fits reveals that the input is too large.
-    tokio::io::stdin().take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut body).await?;
+    embedded::stdin().take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut body).await?;
     check(body)
 }
 
@@ -40,7 +41,7 @@ fn check(body: Vec<u8>) -> Result<Vec<u8>> {
 /// Returns whether standard input is a pipe, a socket or a file, and neither a terminal nor /dev/null.
 pub fn is_piped() -> bool {
     let kind = stdin_file().and_then(|file| file.metadata()).map(|metadata| metadata.file_type());
-    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_socket() || kind.is_file())
+    Embedded::current().is_some() || kind.is_ok_and(|kind| kind.is_fifo() || kind.is_socket() || kind.is_file())
 }
 
 /// Standard input as a file that shares its position.

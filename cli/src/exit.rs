@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use unibus_client::Error;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
-/// The exit codes. Only `check` has others, those of Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
+/// The exit codes. `check` has those of Nagios instead, and `lock` and `kv run` pass on that of their command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// Done.
@@ -38,7 +38,8 @@ Exit codes:
   5    unavailable: nothing happened, a retry is safe
   6    outcome unknown: retry only with the same message id, as the error says
   130  interrupted by Ctrl-C
-  `check` only: 0 ok, 1 warning, 2 critical, 3 unknown (the Nagios convention)";
+  `check` only: 0 ok, 1 warning, 2 critical, 3 unknown (the Nagios convention)
+  `lock` and `kv run`: the exit code of their command, once it has started; `lock`: 6 if the lock was lost";
 
 impl Exit {
     /// The exit code that an [`ErrorCode`] leads to.
@@ -85,7 +86,7 @@ impl Happened {
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    /// The [`ErrorCode`]'s name, or one of this program's own: USAGE, LOCAL, INTERRUPTED, NODE_DOWN.
+    /// The [`ErrorCode`]'s name, or another one, such as USAGE, LOCAL, INTERRUPTED, NODE_DOWN or CONDITION_FAILED.
     pub code: String,
     /// The failed step and its object, what was found and what was expected.
     pub message: String,
@@ -95,6 +96,8 @@ pub struct Failure {
     pub happened: Happened,
     /// The remedy, if possible as a command.
     pub remedy: Option<String>,
+    /// The current revision of a key or lock whose condition has failed.
+    pub revision: Option<u64>,
     /// Prints nothing: the reader of standard output is gone.
     pub silent: bool,
 }
@@ -112,8 +115,14 @@ impl Failure {
             retry: "never",
             happened: Happened::No,
             remedy: None,
+            revision: None,
             silent: false,
         }
+    }
+
+    /// A refusal whose code is not an [`ErrorCode`], such as that of a condition or a lock.
+    pub fn named(code: &str, message: impl Into<String>) -> Self {
+        Self { code: code.into(), ..Self::local(message) }
     }
 
     /// Wrong usage that clap cannot detect.
@@ -140,9 +149,14 @@ impl Failure {
         }
     }
 
-    /// The failure after Ctrl-C; the summary has been printed.
+    /// The failure after Ctrl-C; the summary has been printed. A request may have been under way.
     pub fn interrupted() -> Self {
-        Self { exit: Exit::Interrupted, code: "INTERRUPTED".into(), silent: true, ..Self::local("interrupted") }
+        Self {
+            exit: Exit::Interrupted,
+            silent: true,
+            happened: Happened::Unknown,
+            ..Self::named("INTERRUPTED", "interrupted")
+        }
     }
 
     /// Puts the current step before the message.
@@ -183,7 +197,7 @@ impl Failure {
 
     /// The JSON object for programs.
     pub fn to_json(&self) -> Value {
-        json!({
+        let mut object = json!({
             "schema": "unibus.cli.v1.error",
             "code": self.code,
             "message": self.message,
@@ -191,7 +205,11 @@ impl Failure {
             "happened": self.happened.as_str(),
             "remedy": self.remedy,
             "exit_code": self.exit.number(),
-        })
+        });
+        if let Some(revision) = self.revision {
+            object["revision"] = revision.into();
+        }
+        object
     }
 }
 

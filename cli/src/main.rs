@@ -6,7 +6,8 @@
 //! - [`follow`] keeps the nodes of a profile up to date, [`redact`] keeps secrets out of what is passed on;
 //! - [`again`] and [`key_store`] help with remedies;
 //! - [`gate`] serves HTTP, [`mcp`] language models, [`envelope`] is the format of messages between agents;
-//! - [`rooms`] has the open rooms of both servers;
+//! - [`console`] serves web pages, and runs its commands [`embedded`];
+//! - [`rooms`] has the open rooms of the servers, [`http`] their connections;
 //! - [`body`], [`parse`], [`time`], [`lines`], [`pace`], [`ledger`], [`random`], [`stored`]: small parts.
 
 // A program that users run: real clocks, tasks and files. Nothing here runs in the simulator.
@@ -15,12 +16,16 @@
 mod again;
 mod answers;
 mod args;
+mod attachment;
 mod body;
 mod commands;
+mod console;
+mod embedded;
 mod envelope;
 mod exit;
 mod follow;
 mod gate;
+mod http;
 mod key_store;
 mod ledger;
 mod lines;
@@ -44,7 +49,7 @@ mod waits;
 
 use std::process::ExitCode;
 
-use crate::args::Cli;
+use crate::args::{Cli, Command};
 use crate::commands::watchdog;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -70,7 +75,11 @@ fn main() -> ExitCode {
             return ExitCode::from(Exit::Failed.number());
         }
     };
-    let ended = runtime.block_on(Box::pin(commands::run(cli, out)));
+    let ended = match &cli.command {
+        // The console stands above the other commands, because it runs them.
+        Command::Console(args) => runtime.block_on(Box::pin(console::serve(args, &cli.global, out))).map(|()| 0),
+        _ => runtime.block_on(Box::pin(commands::run(cli, out))),
+    };
     // A read of standard input may block for ever, so it is not waited for.
     runtime.shutdown_background();
     match ended {

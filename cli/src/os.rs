@@ -65,6 +65,24 @@ pub fn adopt_orphans() -> bool {
 
 /// The children of this process; none if the system does not tell.
 pub fn children() -> Vec<Pid> {
+    let own = getpid();
+    parents().filter(|(_, parent)| *parent == own).map(|(pid, _)| pid).collect()
+}
+
+/// The descendants of this process, each before its children; none if the system does not tell.
+pub fn descendants() -> Vec<Pid> {
+    let mut others: Vec<_> = parents().collect();
+    let mut family = vec![getpid()];
+    let mut visited = 0;
+    while let Some(&next) = family.get(visited) {
+        family.extend(others.extract_if(.., |(_, parent)| *parent == next).map(|(pid, _)| pid));
+        visited += 1;
+    }
+    family.split_off(1)
+}
+
+/// Each process with its parent.
+fn parents() -> impl Iterator<Item = (Pid, Pid)> {
     let parent_of = |pid: Pid| {
         // The fields are `PID (NAME) STATE PARENT ...`, and the name may contain any bytes.
         let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
@@ -73,6 +91,5 @@ pub fn children() -> Vec<Pid> {
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    let own = getpid();
-    processes.filter(|pid| parent_of(*pid) == Some(own)).collect()
+    processes.filter_map(move |pid| Some((pid, parent_of(pid)?)))
 }

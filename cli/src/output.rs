@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde_json::{Map, Value};
 
+use crate::embedded::Embedded;
 use crate::exit::{Failure, Result};
 
 /// Widths to which columns with several words are cut before other columns are left out, and at last.
@@ -38,7 +39,11 @@ impl Output {
 
     /// Prints a line of data.
     pub fn line(&self, text: &str) -> Result<()> {
-        Ok(write_line(&mut io::stdout().lock(), text)?)
+        match Embedded::current() {
+            Some(embedded) => embedded.transcript.lock().data.push(text.into()),
+            None => write_line(&mut io::stdout().lock(), text)?,
+        }
+        Ok(())
     }
 
     /// Prints a JSON object of `unibus.cli.v1.<thing>` as one line.
@@ -65,7 +70,10 @@ impl Output {
 
     /// Prints a message. Losing it (a closed standard error) is no failure.
     pub fn talk(&self, text: impl AsRef<str>) {
-        let _ = write_line(&mut io::stderr().lock(), text.as_ref());
+        match Embedded::current() {
+            Some(embedded) => embedded.transcript.lock().messages.push(text.as_ref().into()),
+            None => drop(write_line(&mut io::stderr().lock(), text.as_ref())),
+        }
     }
 
     /// Prints a message for people only: nothing under `--json`.

@@ -11,6 +11,7 @@ use unibus_proto::input::text::word;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::StateKind;
 
 /// The start of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -240,6 +241,11 @@ pub fn header(text: &str) -> Result<(String, String), String> {
         ));
     }
     Ok((name.into(), value.into()))
+}
+
+/// Returns a parser of the name of a key, a lock or a schedule.
+pub fn state_name(kind: StateKind) -> impl Fn(&str) -> Result<String, String> + Clone {
+    move |text| kind.check_name(text).map(|()| text.into())
 }
 
 /// Parses the profile name in a variable; an empty variable names none.

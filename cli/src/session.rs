@@ -17,6 +17,7 @@ use unibus_proto::input::{address, text::word};
 use unibus_proto::subject::Subject;
 
 use crate::args::Global;
+use crate::embedded::Embedded;
 use crate::exit::{Exit, Failure, Happened, Result};
 use crate::key_store;
 use crate::output::{self, Output};
@@ -80,6 +81,9 @@ impl Session {
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
         let Loaded { credentials, chosen } = Loaded::once(global)?;
+        if let Some(embedded) = Embedded::current() {
+            return Ok(Self { client: embedded.client.clone(), credentials, chosen: chosen.as_ref() });
+        }
         let client = credentials.client(|config| config.pinned(pin).patience(global.timeout));
         if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             global.followed.begin(&client, nodes);
@@ -90,6 +94,10 @@ impl Session {
     /// Loads the credentials, and reports when the cluster keeps the user waiting.
     pub fn open(global: &Global, out: Output) -> Result<Self> {
         let session = Self::prepare(global)?;
+        // The process around an embedded command reports the events of their client.
+        if Embedded::current().is_some() {
+            return Ok(session);
+        }
         let events = session.client.events();
         tokio::spawn(tell(session.client.clone(), events, out, global.verbose));
         warn_of_cuts(&session.client, out);
@@ -121,7 +129,9 @@ pub fn bus(client: Client) -> Result<Unibus> {
     let first = FIRST.get_or_init(|| credentials.bus(client.clone()));
     // Clones of a client have their identity at the same address.
     let is_same_client = std::ptr::eq(first.client().identity(), client.identity());
-    Ok(if is_same_client { first.clone() } else { credentials.bus(client) })
+    // The commands of a console share the first bus, but may name the consumers of different users.
+    let owner = client.consumers_of().unwrap_or(&client.identity().handle).clone();
+    Ok(if is_same_client { first.with_consumers_of(owner) } else { credentials.bus(client) })
 }
 
 /// Seals and opens the messages of encrypted rooms for this device.
@@ -286,6 +296,9 @@ impl<T> During<T> for std::result::Result<T, Error> {
 /// Asks the user on a terminal to type the name of the object that is about to be destroyed; elsewhere the command
 /// itself is the answer.
 pub fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> Result<()> {
+    if let Some(embedded) = Embedded::current() {
+        return if embedded.confirms(consequence, name) { Ok(()) } else { Err(Failure::local("not confirmed")) };
+    }
     if global.yes || !out.err_tty || !io::stdin().is_terminal() {
         return Ok(());
     }
@@ -304,7 +317,7 @@ pub fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> R
 
 /// Like [`confirm`], for messages that nobody can bring back: without a terminal to ask on, it needs `--yes`.
 pub fn confirm_loss(global: &Global, out: Output, consequence: &str, name: &str) -> Result<()> {
-    let can_ask = out.err_tty && io::stdin().is_terminal();
+    let can_ask = Embedded::current().is_some() || (out.err_tty && io::stdin().is_terminal());
     if !can_ask && !global.yes {
         return Err(Failure::usage(format!(
             "{consequence}: this needs confirmation, but there is no terminal to ask on; add --yes"

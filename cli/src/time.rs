@@ -19,6 +19,11 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{:.3}", timestamp(ms))
 }
 
+/// Formats milliseconds since the Unix epoch in the local time zone, with a `strftime` pattern.
+pub fn in_local_zone(ms: u64, pattern: &str) -> String {
+    TimeZone::system().to_datetime(timestamp(ms)).strftime(pattern).to_string()
+}
+
 fn timestamp(ms: u64) -> Timestamp {
     i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }

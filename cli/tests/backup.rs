@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use crate::dev::{Dev, environment, node};
+use crate::dev::{Dev, environment, node, until};
 use unibus_broker::commands::dev::loopback::Ports;
 use unibus_client::proto::backup::BackupDir;
 use unibus_client::proto::files::{Identity, Profile};
@@ -268,9 +268,63 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     assert!(said.contains("from sequence 3 on are lost") && said.contains("gives bob no keys"), "{said}");
     assert_eq!(dev.ok("unibusctl sub team --from earliest --until-end --lines"), "kept\nnew\n");
     assert!(!dev.fails("unibusctl pub team more", &[0]).contains("restored"), "it is said once");
+    let said = dev.fails("unibusctl kv put team key value && unibusctl kv share team", &[3]);
+    assert!(said.contains("no encryption keys were given to bob"), "{said}");
     let said = dev.fails("unibusctl cert sign-restore --plan dev --since 1h", &[1]);
     assert!(said.contains("not signed by a certificate authority that this client trusts"), "{said}");
     dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
+}
+
+/// Saves a new room with a key and a pending schedule, and then publishes a message before that schedule fires.
+fn back_up_before_a_firing(dev: &Dev) -> String {
+    let attempt = |seconds: u32| {
+        let room = format!("team{seconds}");
+        dev.ok(&format!("unibusctl room create {room} && unibusctl kv put {room} limit old"));
+        dev.ok(&format!("unibusctl pub {room} ring --in {seconds}s && unibusctl backup create saved"));
+        let pending = dev.ok(&format!("unibusctl pub {room} lost >/dev/null && unibusctl schedule list {room}"));
+        (!pending.is_empty()).then_some(room)
+    };
+    [3, 10, 25].into_iter().find_map(attempt).expect("a backup takes less than 25 seconds")
+}
+
+#[test]
+fn running_programs_take_a_repeated_firing_and_accepted_values_after_a_restore() {
+    // The running programs find the restored nodes only at the same addresses, which this process has to reserve.
+    let home = Rc::new(tempfile::tempdir().unwrap());
+    list_new_hosts(home.path());
+    let mut plan = Command::new(node());
+    plan.args(["plan", "cluster.toml", "--out", "dev"]);
+    assert!(environment(&mut plan, home.path()).output().unwrap().status.success());
+    let lost = Dev::start_in(home, "dev");
+    let room = back_up_before_a_firing(&lost);
+    lost.ok(&format!("unibusctl kv put {room} limit new"));
+    let follow = |command: &str, log: &str| lost.ok(&format!("timeout 300 unibusctl {command} >{log} 2>&1 & echo $!"));
+    let pids = [
+        follow(&format!("sub {room} --from earliest --lines"), "messages"),
+        follow(&format!("kv watch {room}"), "keys"),
+    ];
+    let path = lost.home.path().to_owned();
+    let shows = |log: &str, word: &str, times: usize| {
+        let count = || fs::read_to_string(path.join(log)).unwrap_or_default().matches(word).count();
+        until(&format!("{log} has {word:?} {times} times"), || count() == times);
+    };
+    shows("messages", "ring\n", 1);
+    shows("keys", "limit\tnew", 1);
+
+    let home = lost.stop();
+    let mut restore = Command::new(node());
+    restore.args(["restore", "saved", "--hosts", "cluster.toml", "--ca", "dev/ca", "--out", "again"]);
+    let output = environment(&mut restore, home.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    fs::copy(path.join("dev/admin.identity"), path.join("again/admin.identity")).unwrap();
+    let dev = Dev::start_in(home, "again");
+
+    // The firing now has the sequence of the lost message.
+    shows("messages", "ring\n", 2);
+    shows("keys", "unreadable\t", 1);
+    dev.ok(&format!("unibusctl --profile dev kv accept {room}"));
+    shows("keys", "limit\told", 1);
+    dev.ok(&format!("kill {}", pids.join(" ").replace('\n', "")));
 }
 
 #[test]

@@ -21,6 +21,8 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
     let pasted = demo.ok(&format!("set -e\n{next}"));
     assert!(pasted.contains("admin\tthe door code is 4711"), "{pasted}");
 
+    assert!(said.contains("in a browser:\n  unibusctl console\n"), "{said}");
+
     let again = Dev::start_command(Command::new(node()), "demo", demo.stop(), "my cluster");
     assert_eq!(again.said().matches("admin\ta first message").count(), 2, "{}", again.said());
 }

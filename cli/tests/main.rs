@@ -3,6 +3,7 @@
 
 mod backup;
 mod cluster;
+mod console;
 mod deletion;
 mod dev;
 mod first_steps;
@@ -17,4 +18,5 @@ mod offline;
 mod org;
 mod plaintext;
 mod queues;
+mod state;
 mod steps;

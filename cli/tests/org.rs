@@ -161,6 +161,39 @@ fn rehearse_and_apply(node: &Node, text: &str, flags: &str) -> Said {
 }
 
 #[test]
+fn a_plan_holds_only_for_the_changes_and_objects_of_its_dry_run() {
+    let node = Node::start();
+    node.ok("room create doomed && u room create kept && u consumer put kept w && u schedule put kept s --every 9d");
+    let file = "[rooms.new]\n[rooms.kept.consumers]\n[rooms.kept.schedules]\n";
+    let remove = "--remove rooms,consumers,schedules";
+    let plan = || {
+        let dry: serde_json::Value =
+            serde_json::from_str(&apply(&node, file, &format!("{remove} --dry-run --json")).out).unwrap();
+        format!("{remove} --plan {}", dry["plan"])
+    };
+    let is_refused = |text: &str, flags: &str| {
+        let before = node.ok("export");
+        let said = apply(&node, text, flags);
+        assert!(said.code == Some(1) && said.err.contains("since the dry run"), "{said:?}");
+        assert_eq!(node.ok("export"), before);
+    };
+
+    is_refused(&file.replace("new]", "new]\nencrypted = false"), &plan());
+    for change in [
+        "room remove doomed --yes && u room create doomed",
+        "consumer remove kept w && u consumer put kept w",
+        "schedule put kept s other --every 9d",
+    ] {
+        let flags = plan();
+        node.ok(change);
+        is_refused(file, &flags);
+    }
+    let flags = plan();
+    node.ok("pub doomed more && u pub kept more");
+    assert_eq!(apply(&node, file, &flags).out.lines().count(), 4);
+}
+
+#[test]
 fn consumers_over_filters_survive_a_round_trip() {
     let node = Node::start();
     let made = rehearse_and_apply(&node, FILTERS, "");

@@ -103,10 +103,10 @@ pub struct KeepArgs {
 /// published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
 /// record the original author, time and position.
 ///
-/// The room's retention settings and consumers are not copied, nor are messages that have a time to live. The command
-/// counts everything that it leaves out in a warning. The original room may have been removed. If it is encrypted, run the
-/// command as one of its members. If the command is interrupted, run it again within a day to continue without creating
-/// duplicates.
+/// The room's retention settings and consumers are not copied. Neither are its keys, its schedules and messages that
+/// have a time to live, which the command counts in a warning. The original room may have been removed. If it is
+/// encrypted, run the command as one of its members. If the command is interrupted, run it again within a day to
+/// continue without creating duplicates.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

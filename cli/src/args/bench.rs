@@ -24,6 +24,10 @@ pub enum BenchCommand {
     #[allow(missing_docs)]
     Fanout(BenchFanoutArgs),
     #[allow(missing_docs)]
+    Work(super::BenchWorkArgs),
+    #[allow(missing_docs)]
+    Request(super::BenchRequestArgs),
+    #[allow(missing_docs)]
     Gate(super::BenchGateArgs),
     #[allow(missing_docs)]
     Rooms(super::BenchRoomsArgs),
@@ -245,7 +249,7 @@ pub struct BenchReplayArgs {
 )]
 pub struct BenchFanoutArgs {
     /// Number of subscribers
-    #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=500))]
+    #[arg(long, value_name = "SUBSCRIBERS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub subscribers: u32,
 
     /// Size of each message body in bytes

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use unibus_proto::subject::SubjectFilter;
 
+use super::StateRights;
 use crate::parse;
 
 /// Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
@@ -19,7 +20,7 @@ use crate::parse;
 ///
 /// POST /rooms/SUBJECT publishes a message. If the request has an Idempotency-Key header, repeating it within a day
 /// stores the message only once. GET reads a range of messages, waits for new ones, or streams the room as server-sent
-/// events.
+/// events. A room's keys, locks and schedules are at /rooms/SUBJECT/keys, /locks and /schedules.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = false,
@@ -44,9 +45,13 @@ pub enum GateCommand {
     /// Creates an access token, prints it, and adds its hash to the gate's configuration file
     ///
     /// The token is printed once and not stored. To revoke it, delete its `[[token]]` table from the file.
+    ///
+    /// The rights to publish and to subscribe cover messages only. Keys, locks and schedules have options of their own,
+    /// and putting a schedule also takes the right to publish.
     #[command(
         before_help = "Examples:
   unibusctl gate token ci --publish 'ops.>'
+  unibusctl gate token deploy --read-keys ops.config --locks ops.config
   unibusctl gate token dashboard --subscribe ops.log --config /etc/unibus/gate.toml",
         after_help = "Next: unibusctl gate --config FILE"
     )]
@@ -57,8 +62,11 @@ pub enum GateCommand {
         /// Allow the token to publish to the rooms that match this filter, such as `ci.>`; may be repeated
         #[arg(long, value_name = "FILTER")]
         publish: Vec<SubjectFilter>,
-        /// Allow the token to read the rooms that match this filter, such as `ci.>`; may be repeated
+        /// Allow the token to read the messages of the rooms that match this filter, such as `ci.>`; may be repeated
         #[arg(long, value_name = "FILTER")]
         subscribe: Vec<SubjectFilter>,
+        #[allow(missing_docs)]
+        #[command(flatten)]
+        state: StateRights,
     },
 }

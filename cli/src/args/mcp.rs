@@ -2,17 +2,23 @@
 
 use std::path::PathBuf;
 
+use super::StateRights;
+
 /// Runs a Model Context Protocol (MCP) server that lets a language model use unibus
 ///
 /// An MCP client starts this command and talks to it over standard input and output. The model can send messages, ask
 /// questions, process the tasks that others have sent to it, read rooms and transfer files. It has the same rights as
 /// the user of the current profile. If this process exits before the model has finished a task, that task is delivered
 /// again.
+///
+/// The model can use keys, locks and schedules only in the rooms that the options for them name, because values are
+/// often secrets, and a schedule outlives this process.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
   unibusctl --profile scout mcp
-  unibusctl --profile scout mcp --files ./shared",
+  unibusctl --profile scout mcp --files ./shared
+  unibusctl --profile scout mcp --read-keys 'team.>' --write-keys team.notes",
     after_help = "Next: unibusctl agent list"
 )]
 pub struct McpArgs {
@@ -24,4 +30,7 @@ pub struct McpArgs {
     /// was added as a member are tasks too
     #[arg(long)]
     pub inbox_only: bool,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub state: StateRights,
 }

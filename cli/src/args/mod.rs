@@ -7,11 +7,13 @@ mod bench;
 mod bench_gate;
 mod bench_rooms;
 mod bench_seal;
+mod bench_work;
 mod blob;
 mod catalogue;
 mod chat;
 mod check;
 mod cluster;
+mod console;
 mod consumer;
 mod device;
 mod gate;
@@ -19,6 +21,8 @@ mod grant;
 mod group;
 mod invitation;
 mod key;
+mod kv;
+mod lock;
 mod mcp;
 mod node;
 mod org;
@@ -27,7 +31,9 @@ mod policy;
 mod publish;
 mod request;
 mod room;
+mod schedule;
 mod service;
+mod state_rights;
 mod subscribe;
 mod tools;
 mod top;
@@ -52,11 +58,13 @@ pub use bench::{
 pub use bench_gate::BenchGateArgs;
 pub use bench_rooms::BenchRoomsArgs;
 pub use bench_seal::BenchSealArgs;
+pub use bench_work::{BenchRequestArgs, BenchWorkArgs};
 pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_asked as is_catalogue_asked};
 pub use chat::ChatArgs;
 pub use check::{CheckArgs, Probe};
 pub use cluster::{CertCommand, CertRotateArgs, CertSignRestoreArgs, StatusArgs};
+pub use console::ConsoleArgs;
 pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
 pub use device::{AboutArgs, DeviceArgs, DeviceCommand, IdentityCommand, IdentityNewArgs};
 pub use gate::{GateArgs, GateCommand};
@@ -64,6 +72,8 @@ pub use grant::{AuthCommand, GrantArgs, GrantCommand, RightArg};
 pub use group::{ConfigCommand, GroupCommand, VerifyArgs};
 pub use invitation::{InvitationCommand, InviteArgs, JoinArgs};
 pub use key::{KeyBackupCommand, KeyCommand};
+pub use kv::{Conditions, KvCommand, KvGetArgs, KvPutArgs, KvRunArgs, ReloadSignal, WatchRange};
+pub use lock::{LOCKS_ROOM, LockArgs, LockCommand, LockPlace};
 pub use mcp::McpArgs;
 pub use node::{JoinTokenArgs, JoinTokenCommand, NodeArgs, NodeCommand, NodeMoveArgs};
 pub use org::{ApplyArgs, Removal};
@@ -74,7 +84,9 @@ pub use policy::{PlaintextCommand, PolicyCommand};
 pub use publish::{IdScope, PubArgs};
 pub use request::{ReplyArgs, RequestArgs};
 pub use room::{MemberCommand, RetainArgs, RoomCommand};
+pub use schedule::{Once, ScheduleCommand, SchedulePutArgs};
 pub use service::{Membership, ServiceCommand, ServiceNewArgs};
+pub use state_rights::StateRights;
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};
 pub use top::{SupportBundleArgs, TopArgs, TopOrder};
@@ -210,6 +222,27 @@ pub enum Command {
         after_help = "Next: unibusctl --profile NAME mcp"
     )]
     Agent(AgentCommand),
+    /// Stores, reads and watches the values of keys in a room
+    #[command(
+        subcommand,
+        before_help = "Examples:
+  unibusctl kv put shop.config DB_HOST db1.internal
+  unibusctl kv get shop.config DB_HOST
+  unibusctl kv run shop.config --restart -- ./server",
+        after_help = "Next: unibusctl kv watch SUBJECT"
+    )]
+    Kv(KvCommand),
+    #[allow(missing_docs)]
+    Lock(LockArgs),
+    /// Manages schedules: messages that the cluster publishes later or repeatedly
+    #[command(
+        subcommand,
+        before_help = "Examples:
+  unibusctl schedule put jobs.clean hourly --every 1h
+  unibusctl schedule list jobs.clean",
+        after_help = "Next: unibusctl consumer put SUBJECT NAME"
+    )]
+    Schedule(ScheduleCommand),
     /// Manages rooms and their members
     #[command(
         subcommand,
@@ -312,6 +345,8 @@ pub enum Command {
     #[allow(missing_docs)]
     Top(TopArgs),
     #[allow(missing_docs)]
+    Console(ConsoleArgs),
+    #[allow(missing_docs)]
     Check(CheckArgs),
     #[allow(missing_docs)]
     Verify(VerifyArgs),
@@ -333,7 +368,7 @@ pub enum Command {
         after_help = "Next: unibusctl user list"
     )]
     Audit(AuditCommand),
-    /// Prints the cluster's users, grants, rooms, members and your consumers as TOML
+    /// Prints the cluster's users, grants, rooms, members, schedules and your consumers as TOML
     ///
     /// The output is TOML and covers the rooms that you may read. `apply` updates a cluster to match such a file.
     #[command(
@@ -345,6 +380,9 @@ pub enum Command {
         /// that `apply` undoes later changes to them
         #[arg(long)]
         all_settings: bool,
+        /// Also write the bodies of the schedules in encrypted rooms, in plaintext
+        #[arg(long)]
+        with_bodies: bool,
     },
     #[allow(missing_docs)]
     Apply(ApplyArgs),
@@ -442,6 +480,10 @@ Messages:
   gate         Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
   mcp          Runs a Model Context Protocol (MCP) server that lets a language model use unibus
   agent        Creates, asks and lists agents: language models and other programs with an inbox
+State:
+  kv           Stores, reads and watches the values of keys in a room
+  lock         Runs a command while holding a lock, so that it runs on one machine at a time
+  schedule     Manages schedules: messages that the cluster publishes later or repeatedly
 Rooms:
   room         Manages rooms and their members
 People:
@@ -458,12 +500,13 @@ People:
 Cluster:
   status       Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
   top          Shows nodes, rooms, consumers and connected users, the busiest first
+  console      Serves a web console on this machine: see the cluster, read rooms and repair work in a browser
   check        Tests that the cluster works by signing in, publishing and receiving messages
   verify       Checks that all nodes hold the same data
   policy       Shows and changes the cluster's policy, which can forbid plaintext rooms
   audit        Shows and verifies the audit log, a hash-chained record of admin actions
-  export       Prints the cluster's users, grants, rooms, members and your consumers as TOML
-  apply        Updates users, grants, rooms, members and your consumers to match a file
+  export       Prints the cluster's users, grants, rooms, members, schedules and your consumers as TOML
+  apply        Updates users, grants, rooms, members, schedules and your consumers to match a file
   backup       Creates and verifies backups of the whole cluster
   group        Lists the Raft groups and moves their leaders
   cert         Shows and renews the nodes' TLS certificates

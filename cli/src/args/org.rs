@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use unibus_proto::id::Handle;
 
-/// Updates users, grants, rooms, members and your consumers to match a file
+/// Updates users, grants, rooms, members, schedules and your consumers to match a file
 ///
 /// The command compares the file with the cluster, applies only the differences, and prints each change (+ added, ~
 /// changed, - removed). It is safe to run repeatedly.
 ///
-/// By default, users, grants, rooms, members and consumers that exist in the cluster but are not in the file are kept.
+/// By default, objects that exist in the cluster but are not in the file are kept.
 /// To remove them, name the kinds of object with --remove, such as `--remove users,grants`. An empty table, such as
 /// `members = {}`, lists no objects, so all of them are removed. If the table is missing, none are removed.
 ///
@@ -35,6 +35,9 @@ pub struct ApplyArgs {
     /// Only print what would be changed and what would be refused, and exit with the code of the real run
     #[arg(long)]
     pub dry_run: bool,
+    /// Change nothing unless the changes are those of the dry run that has printed this id
+    #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
+    pub plan: Option<String>,
     /// Also remove objects of these kinds if the file does not list them
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub remove: Vec<Removal>,
@@ -58,6 +61,8 @@ pub enum Removal {
     Consumers,
     /// Messages that a stricter retention limit in the file would delete
     Messages,
+    /// Repeating schedules of rooms
+    Schedules,
 }
 
 impl fmt::Display for Removal {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use unibus_client::ResumePoint;
 use unibus_proto::subject::Subject;
 
+use super::Once;
 use crate::parse;
 
 /// Publishes messages to a room
@@ -19,10 +20,16 @@ use crate::parse;
 /// An ephemeral room (one created with `--ephemeral`) does not store messages. Each message is sent once, and only the
 /// current subscribers receive it. The command then reports, for example, `sent to 2 nodes, not stored`.
 ///
+/// With --in or --at, the cluster keeps the message, of at most 64 KiB, and publishes it at that time. The command prints
+/// the name of the schedule, with which `schedule remove` cancels it.
+///
 /// For distributed tracing, set the environment variable `TRACEPARENT` to a W3C trace context. The nodes then add their
 /// spans for this publish to that trace.
 #[derive(Debug, clap::Args)]
 #[command(
+    group = clap::ArgGroup::new("later")
+        .args(["delay", "at"])
+        .conflicts_with_all(["lines", "from_line", "skip_long", "ttl", "rate", "id", "id_scope", "producer", "resume"]),
     before_help = "Examples:
   unibusctl pub ops.dpkg 'hello'
   uptime | unibusctl pub ops.dpkg
@@ -30,6 +37,7 @@ use crate::parse;
   unibusctl pub ops.dpkg --lines < /var/log/dpkg.log
   tail -F app.log | unibusctl pub ops.app --lines -H host:web1
   unibusctl pub ops.doors open --ttl 10m
+  unibusctl pub ops.doors close --in 10m
   unibusctl pub shop.orders paid --id order-17   # safe to run again
   unibusctl pub ops.dpkg --lines --producer import-1 < dump.log   # safe to run again",
     after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
@@ -77,6 +85,10 @@ pub struct PubArgs {
     /// The disk space of an expired message is freed only after all earlier messages in the room have been deleted too.
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ttl: Option<Duration>,
+
+    /// The time of a message that is published later.
+    #[command(flatten)]
+    pub once: Once,
 
     /// Maximum number of messages per second
     #[arg(long, value_name = "MESSAGES", value_parser = parse::rate)]

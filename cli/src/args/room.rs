@@ -286,6 +286,8 @@ pub enum MemberCommand {
         earlier_key: bool,
     },
     /// Removes a user from a room, so that they can no longer read it or publish to it
+    ///
+    /// In an encrypted room, the command names the keys (`kv`) whose values the user may know.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:\n  unibusctl room member remove ops.dpkg bob --yes",

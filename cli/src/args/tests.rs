@@ -27,7 +27,10 @@ fn every_page_has_examples_that_parse_and_a_next_step() {
         for line in examples.lines().filter(|line| line.trim_start().starts_with("unibusctl")) {
             let end = [" < ", " > ", " | ", " #"].iter().filter_map(|end| line.find(end)).min();
             let words = &line[..end.unwrap_or(line.len())];
-            let words = words.replace(" 14:00'", "'").replace(" 15:00'", "'").replace('\'', "");
+            let words = words.replace(" 14:00'", "'").replace(" 15:00'", "'");
+            // A quoted text is one argument.
+            let join = |(at, part): (usize, &str)| if at % 2 == 1 { part.replace(' ', "_") } else { part.into() };
+            let words: String = words.split('\'').enumerate().map(join).collect();
             assert!(parse(&words).is_ok(), "{path}: example does not parse: {line}");
         }
         let next = page.get_after_help().map(ToString::to_string).unwrap_or_default();
@@ -51,8 +54,8 @@ fn every_option_has_help_and_none_takes_a_secret() {
                 assert!(!name.contains(word) || is_harmless, "{path}: --{name} would put a secret into argv");
             }
             if (name.contains("key") || name.contains("identity")) && arg.get_action().takes_values() {
-                // The name of a header is no secret.
-                assert!(takes("FILE") || takes("HEADER"), "{path}: --{name} must take a file");
+                // Neither the name of a header nor a filter of rooms is a secret.
+                assert!(takes("FILE") || takes("HEADER") || takes("FILTER"), "{path}: --{name} must take a file");
             }
         }
     });

@@ -1,9 +1,10 @@
 //! The implementation of each command, in the groups of `--help`.
 
-mod cluster;
-mod messages;
-mod people;
-mod rooms;
+pub mod cluster;
+pub mod messages;
+pub mod people;
+pub mod rooms;
+pub mod state;
 mod tools;
 
 use clap_complete::generate;
@@ -17,6 +18,7 @@ pub use messages::program::watchdog;
 use messages::{agent, blob, chat, consume, consumer, explain, gate, mcp, publish, request, subscribe};
 use people::{device, grant, identity, join, key, service, trust, user};
 use rooms::room;
+use state::{kv, lock, schedule};
 use tools::{bench, profile, support_bundle};
 
 /// Runs the command; the number is the exit code.
@@ -32,6 +34,9 @@ pub async fn run(cli: Cli, out: Output) -> Result<u8> {
 async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
     let global = &cli.global;
     match &cli.command {
+        Command::Publish(args) if args.once.delay.is_some() || args.once.at.is_some() => {
+            Box::pin(schedule::publish_later(args, global, out)).await?;
+        }
         Command::Publish(args) => {
             let traceparent = std::env::var("TRACEPARENT").unwrap_or_default();
             in_trace(&traceparent, Box::pin(publish::run(args, global, out))).await?;
@@ -47,6 +52,9 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Gate(args) => gate::run(args, global, out).await?,
         Command::Mcp(args) => mcp::run(args, global, out).await?,
         Command::Agent(command) => agent::run(command, global, out).await?,
+        Command::Kv(command) => return Box::pin(kv::run(command, global, out)).await,
+        Command::Lock(args) => return Box::pin(lock::run(args, global, out)).await,
+        Command::Schedule(command) => Box::pin(schedule::run(command, global, out)).await?,
         Command::Room(command) => room::run(command, global, out).await?,
         Command::User(command) => return user::run(command, global, out).await,
         Command::Join(args) => return Box::pin(join::run(args, global, out)).await,
@@ -65,7 +73,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Verify(_) => return verify::run(global, out).await,
         Command::Policy(command) => policy::run(command, global, out).await?,
         Command::Audit(command) => audit::run(command, global, out).await?,
-        Command::Export { all_settings } => org::export(*all_settings, global, out).await?,
+        Command::Export { all_settings, with_bodies } => org::export(*all_settings, *with_bodies, global, out).await?,
         Command::Apply(args) => return org::apply(args, global, out).await,
         Command::Backup(command) => return backup::run(command, global, out).await,
         Command::Group(command) => group::run(command, global, out).await?,
@@ -74,6 +82,7 @@ async fn dispatch(cli: &Cli, out: Output) -> Result<u8> {
         Command::Bench(command) => bench::run(command, global, out).await?,
         Command::Profile(command) => profile::run(command, global, out)?,
         Command::SupportBundle(args) => return support_bundle::run(args, global, out).await,
+        Command::Console(_) => return Err(Failure::usage("a console cannot run inside another command")),
         Command::Completions(args) => completions(args, out)?,
         Command::Man(args) => man(args)?,
     }

@@ -51,7 +51,7 @@ pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -
     headers.append(header::VARY, HeaderValue::from_static("origin"));
     if is_named {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        let exposed = HeaderValue::from_static("content-disposition, retry-after");
+        let exposed = HeaderValue::from_static("content-disposition, retry-after, etag");
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     }
     response
@@ -59,7 +59,7 @@ pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -
 
 fn preflight(request: &Request) -> Response {
     let allowed = [
-        (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PUT"),
+        (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PUT, DELETE"),
         (header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_LIFETIME),
     ];
     let mut response = (StatusCode::NO_CONTENT, allowed).into_response();

@@ -23,6 +23,7 @@ use super::hook::Hook;
 use super::secret::Secret;
 use crate::exit::{Failure, Result};
 use crate::parse;
+use crate::rooms::state::Right;
 
 /// Default address.
 pub const LISTEN: &str = "127.0.0.1:7480";
@@ -110,9 +111,21 @@ pub struct Token {
     /// Rooms to which it may publish.
     #[serde(default, deserialize_with = "all_parsed")]
     pub publish: Vec<SubjectFilter>,
-    /// Rooms that it may read.
+    /// Rooms whose messages it may read.
     #[serde(default, deserialize_with = "all_parsed")]
     pub subscribe: Vec<SubjectFilter>,
+    /// Rooms whose keys it may read.
+    #[serde(default, deserialize_with = "all_parsed")]
+    pub read_keys: Vec<SubjectFilter>,
+    /// Rooms whose keys it may put and delete.
+    #[serde(default, deserialize_with = "all_parsed")]
+    pub write_keys: Vec<SubjectFilter>,
+    /// Rooms whose locks it may use.
+    #[serde(default, deserialize_with = "all_parsed")]
+    pub locks: Vec<SubjectFilter>,
+    /// Rooms whose schedules it may use.
+    #[serde(default, deserialize_with = "all_parsed")]
+    pub schedules: Vec<SubjectFilter>,
 }
 
 /// An action on a room.
@@ -122,6 +135,8 @@ pub enum Verb {
     Publish,
     /// Reads messages.
     Subscribe,
+    /// Uses keys, locks or schedules.
+    State(Right),
 }
 
 impl Verb {
@@ -130,6 +145,7 @@ impl Verb {
         match self {
             Self::Publish => "publish",
             Self::Subscribe => "subscribe",
+            Self::State(right) => right.as_str(),
         }
     }
 }
@@ -140,6 +156,10 @@ impl Token {
         let filters = match verb {
             Verb::Publish => &self.publish,
             Verb::Subscribe => &self.subscribe,
+            Verb::State(Right::ReadKeys) => &self.read_keys,
+            Verb::State(Right::WriteKeys) => &self.write_keys,
+            Verb::State(Right::Locks) => &self.locks,
+            Verb::State(Right::Schedules) => &self.schedules,
         };
         filters.iter().any(|filter| filter.matches(room))
     }

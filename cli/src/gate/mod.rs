@@ -2,12 +2,14 @@
 //! and writes encrypted rooms while the nodes cannot.
 //!
 //! - [`config`] is its file and [`reload`] follows it, [`request`] checks requests, [`problem`] renders errors;
-//! - [`server`] accepts and limits connections, [`routes`] lists the paths, [`browser`] adds CORS;
+//! - [`server`] has TLS and the limit of connections, [`routes`] lists the paths, [`browser`] adds CORS;
 //! - [`crate::rooms`] has the state of each room that all requests share;
 //! - [`hook`] receives webhooks; [`forward`] sends them, in a [`mod@format`], to a [`receiver`];
-//! - [`work`] has consumers and requests, [`mod@file`] files, and [`metrics`] the state for operators.
+//! - [`work`] has consumers and requests, [`mod@file`] files, and [`metrics`] the state for operators;
+//! - [`state`] has keys, locks and schedules, [`watch`] their lists and events, and [`condition`] entity tags.
 
 mod browser;
+mod condition;
 pub mod config;
 mod file;
 mod format;
@@ -23,6 +25,8 @@ mod request;
 mod routes;
 mod secret;
 mod server;
+mod state;
+mod watch;
 mod work;
 
 use std::fs;
@@ -50,6 +54,7 @@ use config::{Config, Loaded};
 use forward::Forwarders;
 use metrics::{Metrics, Probe};
 use request::Memory;
+use watch::Snapshots;
 
 /// Time that forwarders have to finish when the gate ends. A post may take 15 s and must then be acknowledged, and the
 /// systemd unit kills the gate after 20 s.
@@ -60,6 +65,7 @@ pub struct Gate {
     bus: Unibus,
     rooms: Rooms,
     memory: Memory,
+    snapshots: Snapshots,
     config: RwLock<Arc<Config>>,
     /// The current certificate; `None` without TLS.
     tls: RwLock<Option<TlsAcceptor>>,
@@ -109,6 +115,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
         bus: bus.clone(),
         rooms: Rooms::new(bus, config.patience).remember(keys),
         memory: Memory::default(),
+        snapshots: Snapshots::default(),
         config: RwLock::new(Arc::new(config.clone())),
         tls: RwLock::new(tls),
         patience: config.patience,
@@ -133,7 +140,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
         // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.
         drop(tokio::time::timeout(DRAIN_TIMEOUT, forwarders.drain()).await);
     };
-    tokio::join!(server::serve(gate.clone(), listener), forwarding);
+    tokio::join!(crate::http::serve(gate.clone(), routes::router(gate.clone()), listener), forwarding);
     Ok(())
 }
 

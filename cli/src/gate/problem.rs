@@ -7,8 +7,11 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use unibus_client::Error;
+use unibus_client::state::StateError;
 use unibus_proto::code::{ErrorCode, Retry};
 
+use super::condition::{ABSENT, etag};
+use crate::commands::state::failure;
 use crate::exit::Failure;
 use crate::output::with_schema;
 
@@ -19,7 +22,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Problem {
     status: StatusCode,
-    failure: Failure,
+    failure: Box<Failure>,
     retry_after: Option<Duration>,
 }
 
@@ -27,7 +30,7 @@ impl Problem {
     /// A request that is refused without asking the cluster.
     pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Self {
         let failure = Failure { remedy: None, ..Failure::of_code(code, message) };
-        Self { status, failure, retry_after: (code.retry() == Retry::Safe).then_some(RETRY_AFTER) }
+        Self { status, failure: failure.into(), retry_after: (code.retry() == Retry::Safe).then_some(RETRY_AFTER) }
     }
 
     /// A malformed request.
@@ -35,9 +38,20 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, ErrorCode::Invalid, message)
     }
 
+    /// A refusal whose code is no [`ErrorCode`].
+    pub fn named(status: StatusCode, code: &str, message: String) -> Self {
+        Self { status, failure: Failure::named(code, message).into(), retry_after: None }
+    }
+
+    /// Adds the current revision of an entry, which is also sent as its entity tag.
+    pub fn with_revision(mut self, revision: u64) -> Self {
+        self.failure.revision = Some(revision);
+        self
+    }
+
     /// Sets the remedy.
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
-        self.failure = self.failure.remedy(remedy);
+        *self.failure = self.failure.remedy(remedy);
         self
     }
 
@@ -111,7 +125,26 @@ impl From<Failure> for Problem {
             _ if failure.retry == "same_id" && code != ErrorCode::Internal => StatusCode::GATEWAY_TIMEOUT,
             status => status,
         };
-        Self { status, failure, retry_after: is_safe.then_some(RETRY_AFTER) }
+        Self { status, failure: failure.into(), retry_after: is_safe.then_some(RETRY_AFTER) }
+    }
+}
+
+impl From<StateError> for Problem {
+    fn from(error: StateError) -> Self {
+        let (status, retry_after) = match error {
+            StateError::Failed(error) => return error.into(),
+            StateError::ConditionFailed { .. } => (StatusCode::PRECONDITION_FAILED, None),
+            StateError::LockHeld { .. } => (StatusCode::CONFLICT, Some(RETRY_AFTER)),
+            StateError::LocksPaused { remaining } => (StatusCode::CONFLICT, Some(remaining)),
+            // Not 412, after which a caller would read the key and try again.
+            StateError::LockLost { .. } => (StatusCode::CONFLICT, None),
+            // The gate cannot read or trust a value: not the caller's fault.
+            _ => (StatusCode::BAD_GATEWAY, None),
+        };
+        // A lock has no entity tag.
+        let mut failure = failure(error);
+        failure.revision.take_if(|_| status == StatusCode::CONFLICT);
+        Self { status, failure: failure.into(), retry_after }
     }
 }
 
@@ -121,6 +154,9 @@ impl IntoResponse for Problem {
         let mut response = (self.status, kind, format!("{}\n", self.to_json())).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(revision) = self.failure.revision.filter(|revision| *revision != ABSENT) {
+            response.headers_mut().insert(header::ETAG, etag(revision));
         }
         if let Some(after) = self.retry_after {
             let seconds = after.as_secs_f64().ceil() as u64;

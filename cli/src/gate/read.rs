@@ -35,14 +35,14 @@ const FIRST: u64 = 1;
 /// The longest wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Interval of signs of life; proxies close connections that are silent for longer.
-const BEAT: Duration = Duration::from_secs(15);
+pub const BEAT: Duration = Duration::from_secs(15);
 /// The type of an answer with events.
-const EVENTS: &str = "text/event-stream";
+pub const EVENTS: &str = "text/event-stream";
 /// Without the last header, nginx holds events back until its buffer is full.
-const EVENTS_HEAD: [(&str, &str); 3] =
+pub const EVENTS_HEAD: [(&str, &str); 3] =
     [("content-type", EVENTS), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
 /// The header that names the last event that a reader has seen.
-const LAST_EVENT: &str = "last-event-id";
+pub const LAST_EVENT: &str = "last-event-id";
 
 /// Reads a room.
 pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> Answered {
@@ -258,7 +258,7 @@ impl Reader {
 }
 
 /// The event that ends a stream. A browser reconnects with its id, and so continues at the cut of a restore.
-fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
+pub fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
     let id = cut.map(|cut| format!("id: {}\n", cut.saturating_sub(1))).unwrap_or_default();
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
 }

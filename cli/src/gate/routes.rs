@@ -10,10 +10,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post, put};
 use serde_json::Value;
 use unibus_client::in_trace;
+use unibus_client::state::StateKind;
 use unibus_proto::code::ErrorCode;
 
 use super::problem::Problem;
-use super::{Gate, browser, file, hook, metrics, publish, read, request, work};
+use super::{Gate, browser, file, hook, metrics, publish, read, request, state, watch, work};
 use crate::output::with_schema;
 
 /// The answer to a request.
@@ -23,7 +24,7 @@ pub type Answered = Result<Response, Problem>;
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The paths and their handlers.
-fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 12] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
     [
         ("/livez", get(|| async { "ok\n" })),
         ("/readyz", get(metrics::ready)),
@@ -36,6 +37,15 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 12] {
         ("/rooms/{subject}/consumers/{name}/fetch", post(work::fetch)),
         ("/rooms/{subject}/consumers/{name}/settle", post(work::settle)),
         ("/rooms/{subject}/files/{file}", get(file::get).put(file::put)),
+        ("/rooms/{subject}/keys", watch::route(StateKind::Key)),
+        ("/rooms/{subject}/keys/{*name}", get(state::get_key).put(state::put_key).delete(state::delete_key)),
+        ("/rooms/{subject}/locks", watch::route(StateKind::Lock)),
+        (
+            "/rooms/{subject}/locks/{*name}",
+            post(state::acquire_lock).put(state::renew_lock).delete(state::release_lock),
+        ),
+        ("/rooms/{subject}/schedules", watch::route(StateKind::Schedule)),
+        ("/rooms/{subject}/schedules/{*name}", put(state::put_schedule).delete(state::delete_schedule)),
         ("/hooks/{name}", post(hook::take)),
     ]
 }
@@ -94,6 +104,6 @@ mod tests {
     fn the_description_names_every_path_and_no_other() {
         let description: Value = serde_json::from_str(OPENAPI).unwrap();
         let described: BTreeSet<_> = description["paths"].as_object().unwrap().keys().cloned().collect();
-        assert_eq!(described, routes().iter().map(|(path, _)| (*path).to_owned()).collect());
+        assert_eq!(described, routes().iter().map(|(path, _)| path.replace("{*", "{")).collect());
     }
 }

@@ -1,45 +1,18 @@
-//! Connections of the gate: their number, time limits and ends.
+//! The gate as a site: its certificate, and the limit and the metrics of its connections.
 
-use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
-use axum::Router;
 use axum::http::StatusCode;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::Gate;
 use super::config::Tls;
-use super::routes;
 use crate::exit::{Failure, Result};
-
-/// Time limit for the TLS handshake and the head of a request.
-const HEAD_PATIENCE: Duration = Duration::from_secs(10);
-/// Time after which a reader that takes nothing is disconnected.
-const READER_PATIENCE: Duration = Duration::from_secs(60);
-/// Time that current requests have to finish when the gate ends.
-const GOODBYE: Duration = Duration::from_secs(10);
-/// Pause after the operating system refused a connection, usually for lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Buffer for a request's head, and for unwritten output.
-const BUFFER_BYTES: usize = 64 << 10;
-/// Answer to a connection above the limit.
-const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-type: application/json\r\n\r\n\
-{\"schema\":\"unibus.gate.v1.error\",\"code\":\"OVERLOADED\",\"message\":\"all connections of the gate are taken (connections_max)\",\
-\"retry\":\"safe\",\"happened\":\"no\",\"remedy\":null}\n";
+use crate::http::{Event, Site};
+use crate::stop::Stop;
 
 /// TLS with the certificate of the gate's file.
 pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
@@ -55,118 +28,28 @@ pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Serves connections until the gate should end.
-pub async fn serve(gate: Arc<Gate>, listener: TcpListener) {
-    let (router, mut served) = (routes::router(gate.clone()), JoinSet::new());
-    let free = Arc::new(Semaphore::new(gate.config().connections_max));
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = gate.stop.wanted() => break,
-        };
-        while served.try_join_next().is_some() {}
-        let Ok((mut stream, _)) = accepted else {
-            sleep(PAUSE).await;
-            continue;
-        };
-        let Ok(place) = free.clone().try_acquire_owned() else {
-            gate.metrics.count_request(StatusCode::SERVICE_UNAVAILABLE);
-            // It fits into the empty buffer of the socket.
-            drop(timeout(PAUSE, stream.write_all(FULL.as_bytes())).await);
-            continue;
-        };
-        let tls = gate.tls.read().clone();
-        let gate = gate.clone();
-        let router = router.clone();
-        served.spawn(async move {
-            gate.metrics.connections.inc();
-            connection(&gate, router, stream, tls).await;
-            gate.metrics.connections.dec();
-            drop(place);
-        });
-    }
-    drop(listener);
-    drop(timeout(GOODBYE, async { while served.join_next().await.is_some() {} }).await);
-}
+impl Site for Gate {
+    const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-type: application/json\r\n\r\n\
+{\"schema\":\"unibus.gate.v1.error\",\"code\":\"OVERLOADED\",\"message\":\"all connections of the gate are taken (connections_max)\",\
+\"retry\":\"safe\",\"happened\":\"no\",\"remedy\":null}\n";
 
-async fn connection(gate: &Gate, router: Router, stream: TcpStream, tls: Option<TlsAcceptor>) {
-    // Events are small, and a reader waits for each.
-    stream.set_nodelay(true).ok();
-    let stream = Patient { stream, stalled: None };
-    match tls {
-        None => answer(gate, router, stream).await,
-        Some(tls) => {
-            if let Ok(Ok(stream)) = timeout(HEAD_PATIENCE, tls.accept(stream)).await {
-                answer(gate, router, stream).await;
-            }
+    fn stop(&self) -> &Stop {
+        &self.stop
+    }
+
+    fn connections_max(&self) -> usize {
+        self.config().connections_max
+    }
+
+    fn tls(&self) -> Option<TlsAcceptor> {
+        self.tls.read().clone()
+    }
+
+    fn count(&self, event: Event) {
+        match event {
+            Event::Refused => self.metrics.count_request(StatusCode::SERVICE_UNAVAILABLE),
+            Event::Opened => _ = self.metrics.connections.inc(),
+            Event::Closed => _ = self.metrics.connections.dec(),
         }
-    }
-}
-
-async fn answer(gate: &Gate, router: Router, stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(BUFFER_BYTES);
-    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
-    tokio::select! {
-        // A client that disconnects early does not affect the others.
-        _ = served.as_mut() => return,
-        () = gate.stop.wanted() => served.as_mut().graceful_shutdown(),
-    }
-    drop(served.await);
-}
-
-/// A connection that ends when its reader takes nothing for too long.
-struct Patient {
-    stream: TcpStream,
-    stalled: Option<Pin<Box<Sleep>>>,
-}
-
-impl Patient {
-    /// Limits the time for which a write may wait.
-    fn judge<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if written.is_ready() {
-            self.stalled = None;
-            return written;
-        }
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(READER_PATIENCE)));
-        stalled.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl AsyncRead for Patient {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Patient {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.judge(context, written)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, bytes);
-        self.judge(context, written)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -12,7 +12,7 @@ use super::letter::shorten;
 use crate::exit::{Failure, Result};
 
 /// The longest wait for a message, in seconds.
-const WAIT_MAX: u64 = 600;
+pub const WAIT_MAX: u64 = 600;
 /// Largest number of messages or rooms in an answer.
 pub const LIMIT_MAX: u32 = 100;
 

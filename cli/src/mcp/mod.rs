@@ -1,7 +1,7 @@
 //! The Model Context Protocol on standard input and output, served by `rmcp`.
 //!
 //! [`tools`] are the actions of a model and [`arguments`] their inputs. [`inbox`] holds the tasks that the model works
-//! on, and [`sources`] finds the rooms that they come from.
+//! on, and [`sources`] finds the rooms that they come from. [`state`] has the tools for keys, locks and schedules.
 
 mod address;
 mod arguments;
@@ -9,6 +9,8 @@ mod files;
 mod inbox;
 mod letter;
 mod sources;
+mod state;
+mod state_arguments;
 mod task_id;
 mod tools;
 
@@ -99,7 +101,7 @@ impl ServerHandler for Server {
         _: Option<PaginatedRequestParams>,
         _: RequestContext<RoleServer>,
     ) -> std::result::Result<ListToolsResult, ErrorData> {
-        Ok(ListToolsResult::with_all_items(tools::list()).with_ttl_ms(LIST_HOLDS_MS))
+        Ok(ListToolsResult::with_all_items(tools::list(&self.tools.rights)).with_ttl_ms(LIST_HOLDS_MS))
     }
 
     async fn call_tool(

@@ -21,8 +21,9 @@ use super::arguments::{
 use super::files::Folder;
 use super::inbox::{Inbox, Taken};
 use super::letter::{MARK, fitting, shorten, show};
+use super::state::{self, StateTools};
 use super::task_id::TaskId;
-use crate::args::McpArgs;
+use crate::args::{McpArgs, StateRights};
 use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place, TASK};
 use crate::exit::{Failure, Result};
 use crate::random::random_word;
@@ -33,7 +34,7 @@ use crate::stored;
 /// Default wait of `ask`, in seconds. Hosts give a call up after a minute.
 const ASK_WAIT: u64 = 45;
 /// Default number of messages in an answer.
-const LIMIT: u32 = 20;
+pub const LIMIT: u32 = 20;
 /// Longest time that returning the unfinished tasks may delay the end of the program.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,15 +46,17 @@ pub struct Tools {
     inbox: Inbox,
     folder: Folder,
     patience: Duration,
+    /// The rooms whose keys, locks and schedules the model may use.
+    pub rights: StateRights,
 }
 
 /// The tools as a host lists them.
-pub fn list() -> Vec<Tool> {
+pub fn list(rights: &StateRights) -> Vec<Tool> {
     let tool = |name: &'static str, schema: JsonObject, only_reads: bool, about: &'static str| {
         let annotations = ToolAnnotations::new().read_only(only_reads).destructive(false).open_world(true);
         Tool::new(name, about, schema).annotate(annotations)
     };
-    vec![
+    let mut tools = vec![
         tool(
             "send",
             schema::<SendArguments>(),
@@ -95,16 +98,21 @@ pub fn list() -> Vec<Tool> {
              `fetch`: writes one from a room into your directory.",
         ),
         tool("rooms", schema::<RoomsArguments>(), true, "Lists rooms that you may read or write to."),
-    ]
+    ];
+    tools.extend(state::list(rights));
+    tools
 }
 
 /// The result of a call, and whether others have written it.
-struct Found {
-    value: Value,
-    is_foreign: bool,
+pub struct Found {
+    /// The structured content.
+    pub value: Value,
+    /// It has text that others have written.
+    pub is_foreign: bool,
 }
 
-fn own(value: Value) -> Result<Found> {
+/// A result without text of others.
+pub fn own(value: Value) -> Result<Found> {
     Ok(Found { value, is_foreign: false })
 }
 
@@ -133,6 +141,7 @@ impl Tools {
             folder: Folder::new(args.files.clone()),
             bus,
             patience,
+            rights: args.state.clone(),
         }
     }
 
@@ -162,7 +171,7 @@ impl Tools {
                 "history" => self.history(read(name, given)?).await?,
                 "files" => self.pass_files(read(name, given)?).await?,
                 "rooms" => self.list_rooms(read(name, given)?).await?,
-                _ => return Ok::<_, Failure>(None),
+                _ => return StateTools { rooms: &self.rooms, rights: &self.rights }.call(name, given).await,
             }))
         };
         match called.await {
@@ -428,7 +437,8 @@ impl Tools {
     }
 }
 
-fn subject(text: &str) -> Result<Subject> {
+/// Parses the subject of a room.
+pub fn subject(text: &str) -> Result<Subject> {
     text.parse().map_err(|error| Failure::usage(format!("{error}")).remedy("call rooms to list the rooms"))
 }
 
@@ -443,10 +453,11 @@ mod tests {
 
     #[test]
     fn every_argument_has_a_description_and_one_plain_type() {
-        let tools = list();
+        let tools = list(&StateRights::default());
         let names: Vec<&str> = tools.iter().map(|tool| &*tool.name).collect();
         assert_eq!(names, ["send", "ask", "inbox", "done", "history", "files", "rooms"]);
-        for tool in &tools {
+        let all = || vec![">".parse().unwrap()];
+        for tool in list(&StateRights { read_keys: all(), write_keys: all(), locks: all(), schedules: all() }) {
             assert_eq!(tool.input_schema["additionalProperties"], false);
             for (name, about) in tool.input_schema["properties"].as_object().unwrap() {
                 assert!(about["description"].is_string() && about["type"].is_string(), "{name}: {about}");

@@ -2,12 +2,14 @@
 //!
 //! - [`room`] is the state of a room that all requests share;
 //! - [`writer`] publishes, [`tail`] follows, and [`entry`] renders messages;
-//! - [`once`] publishes under an idempotency key, which [`keys`] remembers.
+//! - [`once`] publishes under an idempotency key, which [`keys`] remembers;
+//! - [`state`] has the keys, locks and schedules.
 
 pub mod entry;
 pub mod followed;
 pub mod keys;
 mod once;
 pub mod room;
+pub mod state;
 pub mod tail;
 pub mod writer;

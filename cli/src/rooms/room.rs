@@ -2,7 +2,7 @@
 //! decrypts.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use unibus_proto::subject::Subject;
 use super::entry::Entry;
 use super::followed::Followed;
 use super::keys::{Allowance, Keys};
+use super::state::OpenState;
 use super::tail::Tail;
 use super::writer::{Published, Writers};
 use crate::exit::{Failure, Result};
@@ -30,7 +31,7 @@ const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The rooms that requests have named.
 pub struct Rooms {
-    bus: Unibus,
+    pub(super) bus: Unibus,
     patience: Duration,
     keys: Option<Keys>,
     open: Mutex<BTreeMap<RoomId, Open>>,
@@ -68,6 +69,9 @@ pub struct Room {
     /// Shared with the earlier rooms of the same subject.
     pub(super) followed: Arc<Mutex<Followed>>,
     pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
+    /// The room was encrypted when it was last looked up.
+    pub(super) is_encrypted: AtomicBool,
+    pub(super) state: Mutex<Option<OpenState>>,
 }
 
 /// Consecutive messages.
@@ -156,6 +160,8 @@ impl Rooms {
             history: AtomicU64::new(found.history),
             followed: followed.unwrap_or_default(),
             tail: tokio::sync::Mutex::default(),
+            is_encrypted: AtomicBool::default(),
+            state: Mutex::default(),
         });
 
         open.retain(|known, open| *known == id || open.room.subject != *subject);
@@ -167,6 +173,7 @@ impl Rooms {
         // A room that is already open keeps its state.
         let room = open.remove(&id).map_or(room, |known| known.room);
         room.history.store(found.history, Ordering::Relaxed);
+        room.is_encrypted.fetch_or(found.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
         let now = Instant::now();
         open.insert(id, Open { room: room.clone(), used: now, looked_up: now });
         Ok(room)

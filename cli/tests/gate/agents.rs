@@ -11,7 +11,7 @@ use unibus_client::proto::subject::Subject;
 use crate::node::Node;
 
 /// A host with a model.
-struct Host {
+pub struct Host {
     process: Child,
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
@@ -19,12 +19,16 @@ struct Host {
 }
 
 impl Host {
-    fn start(node: &Node, agent: &str) -> Self {
+    pub fn start(node: &Node, agent: &str) -> Self {
+        Self::with_options(node, agent, &[])
+    }
+
+    pub fn with_options(node: &Node, agent: &str, options: &[&str]) -> Self {
         let mut command = node.command("unibusctl");
         // No key store outlives the program, as in a container without a disk.
         command.env("UNIBUS_KEY_STORE", "memory");
         command.args(["--profile", agent, "mcp", "--files", "shared"]).stdin(Stdio::piped()).stderr(Stdio::inherit());
-        let mut process = command.spawn().unwrap();
+        let mut process = command.args(options).spawn().unwrap();
         let (input, output) = (process.stdin.take(), BufReader::new(process.stdout.take().unwrap()));
         Self { process, input, output, last: 0 }
     }
@@ -34,14 +38,14 @@ impl Host {
     }
 
     /// Writes a line and reads the answer.
-    fn say(&mut self, line: &str) -> Value {
+    pub fn say(&mut self, line: &str) -> Value {
         self.write(line);
         let mut answer = String::new();
         self.output.read_line(&mut answer).unwrap();
         serde_json::from_str(&answer).unwrap_or_else(|error| panic!("{line}: {error}: {answer}"))
     }
 
-    fn call(&mut self, tool: &str, arguments: Value) -> Value {
+    pub fn call(&mut self, tool: &str, arguments: Value) -> Value {
         self.last += 1;
         let params = json!({ "name": tool, "arguments": arguments });
         let request = json!({ "jsonrpc": "2.0", "id": self.last, "method": "tools/call", "params": params });
@@ -51,19 +55,19 @@ impl Host {
     }
 
     #[track_caller]
-    fn ok(&mut self, tool: &str, arguments: Value) -> Value {
+    pub fn ok(&mut self, tool: &str, arguments: Value) -> Value {
         let result = self.call(tool, arguments);
         assert_eq!(result["isError"], false, "{tool}: {result}");
         result["structuredContent"].clone()
     }
 
     /// Waits for the next task.
-    fn next(&mut self) -> Value {
+    pub fn next(&mut self) -> Value {
         self.ok("inbox", json!({ "wait_seconds": 60, "limit": 1 }))["messages"][0].clone()
     }
 
     /// The host closes standard input, and the program ends.
-    fn end(mut self) {
+    pub fn end(mut self) {
         drop(self.input.take());
         assert!(self.process.wait().unwrap().success());
     }

@@ -1,5 +1,6 @@
 //! Tests of `unibusctl gate` at a real node, with requests as curl sends them.
 
+mod agent_state;
 mod agents;
 mod forwards;
 mod hooks;
@@ -7,4 +8,5 @@ mod http;
 mod operation;
 #[allow(dead_code, reason = "shared with the other tests of real programs")]
 mod rooms;
+mod state;
 mod work;

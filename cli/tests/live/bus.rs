@@ -16,7 +16,7 @@ use unibus_client::{Entry, ErrorCode, Item, Page, ResumePoint, Start, Unibus};
 
 use crate::node::{Node, until};
 
-async fn connect(node: &Node) -> Unibus {
+pub async fn connect(node: &Node) -> Unibus {
     let profile = Profile::load(&node.path().join("config/unibus/profiles/dev.json")).unwrap();
     let identity = Identity::load(&profile.identity).unwrap();
     Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap().keys_in(node.path().join("keys"))
@@ -216,6 +216,19 @@ fn a_file_comes_back_as_it_was_stored() {
 
         let text = bus.publisher("team.files").await.unwrap().send("no file").await.unwrap();
         assert_eq!(bus.get_file("team.files", text.sequence.0).await.err().unwrap().code, ErrorCode::Invalid);
+    });
+}
+
+#[test]
+fn an_upload_that_has_consumed_its_source_forbids_a_retry() {
+    with_bus(async |node, bus| {
+        node.ok("room create team.files --retain-messages 1");
+        let error = bus.put_file("team.files", "a.txt", &b"content"[..]).await.unwrap_err();
+        assert_eq!(error.code, ErrorCode::QuotaExceeded);
+        assert_eq!(error.remedy(), Some("open the source again, and pass the new one"));
+
+        let outage = unibus_client::Error { code: ErrorCode::Unreachable, ..error };
+        assert_eq!((outage.retry().as_str(), outage.is_transient()), ("never", false));
     });
 }
 

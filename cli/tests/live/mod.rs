@@ -3,10 +3,12 @@
 mod bus;
 mod consume;
 mod credentials;
+mod interrupted;
 mod keyrings;
 mod lines;
 mod programs;
 mod rooms;
 mod slow_line;
+mod state_api;
 mod subscribe;
 mod worker;

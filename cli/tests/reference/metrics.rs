@@ -14,6 +14,7 @@ fn scrape() -> String {
     // Series with labels appear once they have a value.
     let mut sample = metrics::Sample { disk_days_left: Some(1.0), ..metrics::Sample::default() };
     sample.status.replicas.push(ReplicaStatus::default());
+    sample.state.push((unibus_client::proto::id::GroupId(1), Default::default()));
     sample.certificates.push(("client".into(), 1));
     sample.counted.rejected.insert(ErrorCode::NoLeader, 1);
     sample.peers.push(NodeStatus { reachable: true, ..NodeStatus::default() });

@@ -90,8 +90,13 @@ async fn wait(client: &Client, patience: Duration, out: Output) -> Result<GetSta
 }
 
 /// True if all nodes are ready and nothing is wrong with the cluster.
-fn is_healthy(status: &GetStatusResponse) -> bool {
+pub fn is_healthy(status: &GetStatusResponse) -> bool {
     status.problems.is_empty() && status.nodes.iter().all(is_ready)
+}
+
+/// Returns whether a majority of the nodes is reachable.
+pub fn has_quorum(status: &GetStatusResponse) -> bool {
+    2 * reachable(status).count() > status.nodes.len()
 }
 
 /// The worst problem, or a node that is not ready.
@@ -325,28 +330,57 @@ fn node_row(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Vec<String> {
     ]
 }
 
-/// One row per pair of nodes, from the measurements at both ends: the shorter round trip and the higher loss.
-fn link_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
+/// The link between two nodes, from the measurements at both ends: the shorter round trip and the higher loss.
+pub struct Link<'a> {
+    /// The names of the nodes, in alphabetical order.
+    pub ends: [&'a str; 2],
+    /// One end does not hear the other.
+    pub is_silent: bool,
+    /// `None` if the link is silent or was never measured.
+    pub round_trip: Option<Duration>,
+    /// Packets per thousand that were lost recently.
+    pub loss_per_thousand: u32,
+}
+
+impl Link<'_> {
+    /// The loss as a percentage.
+    pub fn loss(&self) -> String {
+        if self.is_silent { "100%".into() } else { format!("{:.1}%", f64::from(self.loss_per_thousand) / 10.0) }
+    }
+}
+
+/// The links that at least one reachable node reports.
+pub fn links(status: &GetStatusResponse) -> Vec<Link<'_>> {
     let mut pairs: BTreeMap<_, Vec<&LinkStatus>> = BTreeMap::new();
     for node in reachable(status) {
         for link in &node.links {
             let Some(other) = status.nodes.iter().find(|other| other.node_id == link.node_id) else { continue };
             let mut names = [node.name.as_str(), other.name.as_str()];
             names.sort_unstable();
-            pairs.entry(names.join(" - ")).or_default().push(link);
+            pairs.entry(names).or_default().push(link);
         }
     }
 
-    let row = |(pair, ends): (String, Vec<&LinkStatus>)| {
-        if ends.iter().any(|end| end.silent_seconds > 0) {
-            return vec![pair, "-".into(), "100%".into()];
-        }
-        let round_trip = ends.iter().map(|end| end.round_trip_us).filter(|measured| *measured > 0).min();
-        let round_trip = round_trip.map_or_else(|| "-".into(), |micros| human(Duration::from_micros(micros)));
-        let loss = ends.iter().map(|end| end.loss_per_thousand).max().unwrap_or(0);
-        vec![pair, round_trip, format!("{:.1}%", f64::from(loss) / 10.0)]
-    };
-    pairs.into_iter().map(row).collect()
+    let links = pairs.into_iter().map(|(ends, reports)| {
+        let is_silent = reports.iter().any(|end| end.silent_seconds > 0);
+        let measured = reports.iter().map(|end| end.round_trip_us).filter(|micros| *micros > 0 && !is_silent);
+        let loss_per_thousand = reports.iter().map(|end| end.loss_per_thousand).max().unwrap_or(0);
+        Link { ends, is_silent, round_trip: measured.min().map(Duration::from_micros), loss_per_thousand }
+    });
+    links.collect()
+}
+
+/// The nodes, the round trip and the loss of each link.
+pub fn link_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
+    let row =
+        |link: Link<'_>| vec![link.ends.join(" - "), link.round_trip.map_or_else(|| "-".into(), human), link.loss()];
+    links(status).into_iter().map(row).collect()
+}
+
+/// The number of groups that a node leads, and the number of committed entries that it has not applied.
+pub fn leads_and_lag(status: &GetStatusResponse, node: &NodeStatus) -> (usize, u64) {
+    let groups = groups(status);
+    (leads(node, &groups), lag(node, &groups))
 }
 
 fn leads(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> usize {
@@ -361,7 +395,8 @@ fn lag(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> u64 {
     node.replicas.iter().map(behind).sum()
 }
 
-fn group_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
+/// The table of the Raft groups, without its head.
+pub fn group_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
     let name = |id: u64| {
         let node = status.nodes.iter().find(|node| node.node_id == id);
         node.filter(|node| !node.name.is_empty()).map_or_else(|| id.to_string(), |node| node.name.clone())

@@ -101,7 +101,7 @@ fn draw(frame: &Frame, args: &TopArgs, out: Output) -> Result<()> {
 }
 
 /// The cluster at one moment.
-struct Sample {
+pub struct Sample {
     at: Instant,
     status: GetStatusResponse,
     /// The users at each node that named them, by the node's name. `None`: the caller is no admin, or the nodes are
@@ -114,7 +114,8 @@ struct Sample {
 }
 
 impl Sample {
-    async fn take(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
+    /// Asks the cluster; the filter selects rooms and consumers.
+    pub async fn take(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
         let at = Instant::now();
         let (status, rooms, consumers) =
             futures::join!(client.status(None), rooms(client, filter), client.list_consumers(None, true));
@@ -163,12 +164,16 @@ async fn users(client: &Client, status: &GetStatusResponse) -> Option<BTreeMap<S
 }
 
 /// The figures that two samples give together.
-struct Frame {
+pub struct Frame {
     headline: String,
     problems: Vec<String>,
     nodes: Vec<NodeRow>,
-    rooms: Vec<(Room, Option<f64>)>,
-    consumers: Option<Vec<Consumer>>,
+    /// The rooms with their messages per second, the busiest first.
+    pub rooms: Vec<(Room, Option<f64>)>,
+    /// There are more rooms than were looked at.
+    pub has_more_rooms: bool,
+    /// `None` if the node is too old to list the consumers of all rooms.
+    pub consumers: Option<Vec<Consumer>>,
     users: Option<Vec<UserRow>>,
     /// Figures that are missing, with the reason.
     notes: Vec<String>,
@@ -190,14 +195,15 @@ struct UserRow {
 }
 
 /// Growth per second; `None` without an earlier value, or when the count began anew.
-fn rate(now: Option<u64>, before: Option<u64>, time: Duration) -> Option<f64> {
+pub fn rate(now: Option<u64>, before: Option<u64>, time: Duration) -> Option<f64> {
     #[allow(clippy::cast_precision_loss, reason = "a rate is shown with few digits")]
     let growth = now?.checked_sub(before?)? as f64;
     (!time.is_zero()).then(|| growth / time.as_secs_f64())
 }
 
 impl Frame {
-    fn of(now: &Sample, before: Option<&Sample>, by: TopOrder) -> Self {
+    /// Compares a sample with the one before it.
+    pub fn of(now: &Sample, before: Option<&Sample>, by: TopOrder) -> Self {
         let time = before.map_or(Duration::ZERO, |before| now.at - before.at);
         let node = |status: &NodeStatus| {
             let earlier = before.and_then(|it| it.status.nodes.iter().find(|node| node.node_id == status.node_id));
@@ -230,6 +236,7 @@ impl Frame {
             problems: now.status.problems.clone(),
             nodes: now.status.nodes.iter().map(node).collect(),
             rooms,
+            has_more_rooms: now.has_more_rooms,
             consumers: now.consumers.clone(),
             users: now.users.as_ref().map(by_user),
             notes: notes(now),
@@ -280,7 +287,8 @@ impl Frame {
         self.consumers.iter().flatten().take(count).map(row).collect()
     }
 
-    fn user_rows(&self, count: usize) -> Vec<Vec<String>> {
+    /// Name, connections, subscriptions and nodes of the first `count` connected users.
+    pub fn user_rows(&self, count: usize) -> Vec<Vec<String>> {
         let row = |it: &UserRow| {
             vec![it.name.clone(), it.connections.to_string(), it.subscriptions.to_string(), it.nodes.join(" ")]
         };
@@ -388,11 +396,12 @@ impl Frame {
 }
 
 /// Messages of a consumer that no worker has.
-fn waiting(consumer: &Consumer) -> u64 {
+pub fn waiting(consumer: &Consumer) -> u64 {
     consumer.undelivered + u64::from(consumer.waiting)
 }
 
-fn per_second(rate: Option<f64>) -> String {
+/// A rate with few digits, or a dash.
+pub fn per_second(rate: Option<f64>) -> String {
     match rate {
         None => "-".into(),
         Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),

@@ -48,11 +48,15 @@ async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, o
     let step = format!("put {} into {subject}", path.display());
     let is_stdin = path == Path::new("-");
     let name = name.map(str::to_owned).or_else(|| Some(path.file_name()?.to_str()?.to_owned()));
-    let name = name.filter(|name| is_plain(name) && name != "-");
+    let name = name.filter(|name| name != "-");
     let name = name.ok_or_else(|| Failure::usage(format!("{step}: the file has no name; add --name NAME")))?;
+    if !is_plain(&name) {
+        let expected = "one without a slash, a leading dot or control characters";
+        return Err(Failure::usage(format!("{step}: found the name {name:?}, expected {expected}; add --name NAME")));
+    }
     // Not the library's own files: Ctrl-C must end the command while it waits for a slow input.
     let (mut file, size): (Box<dyn AsyncRead + Unpin + Send>, _) = if is_stdin {
-        (Box::new(tokio::io::stdin()), None)
+        (crate::embedded::stdin(), None)
     } else {
         let file = tokio::fs::File::open(path).await.map_err(|error| Failure::local(format!("{step}: {error}")))?;
         let metadata = file.metadata().await?;

@@ -1,6 +1,6 @@
 //! `consumer`.
 
-mod dead;
+pub mod dead;
 mod explain;
 mod mover;
 
@@ -186,7 +186,8 @@ pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerN
 /// The consumer of this name in each of the rooms that has one, with the room.
 async fn in_rooms(client: &Client, subjects: Vec<Subject>, name: &ConsumerName) -> Result<Vec<(Subject, Consumer)>> {
     let look_up = async |subject: Subject| {
-        let found = consumers(client, &subject).await?.into_iter().find(|consumer| consumer.name == name.as_str());
+        let found = none_if_unreadable(consumers(client, &subject).await)?;
+        let found = found.into_iter().find(|consumer| consumer.name == name.as_str());
         Ok::<_, Failure>(found.map(|consumer| (subject, consumer)))
     };
     let found: Vec<_> = stream::iter(subjects).map(look_up).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
@@ -195,6 +196,12 @@ async fn in_rooms(client: &Client, subjects: Vec<Subject>, name: &ConsumerName) 
 
 async fn consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> {
     client.consumers(subject).await.during(format!("list the consumers of {subject}"))
+}
+
+/// A filter also selects rooms to which the caller may only publish, such as the inbox of an agent.
+fn none_if_unreadable(found: Result<Vec<Consumer>>) -> Result<Vec<Consumer>> {
+    found
+        .or_else(|failure| if failure.code == ErrorCode::RoomNotFound.as_str() { Ok(Vec::new()) } else { Err(failure) })
 }
 
 /// A line about the consumer of one room, which begins with the room if a filter selected it.
@@ -374,6 +381,12 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
                  again, including acknowledged ones"
             ));
         }
+        if undo_to < next && client.room(subject).await.is_ok_and(|room| room.until_acked) {
+            out.hint(format!(
+                "{subject} is a work queue, so it deletes the skipped messages unless another consumer needs them"
+            ));
+            continue;
+        }
         out.hint(format!("back: unibusctl consumer reset {subject} {name} --to {undo_to}{}", owner_flag(client)));
     }
     Ok(())
@@ -438,16 +451,14 @@ pub async fn find(client: &Client, subject: &Subject, name: &ConsumerName) -> Re
 async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output) -> Result<()> {
     let (mut found, is_one) = (Vec::new(), rooms.as_subject().is_some());
     for subject in &subjects(client, rooms).await? {
-        found.extend(match of_all {
+        let listed = match of_all {
             true => {
-                client
-                    .list_consumers(Some(subject.into()), true)
-                    .await
-                    .during(format!("list the consumers of {subject}"))?
-                    .consumers
+                let listed = client.list_consumers(Some(subject.into()), true).await;
+                listed.map(|list| list.consumers).during(format!("list the consumers of {subject}"))
             }
-            false => consumers(client, subject).await?,
-        });
+            false => consumers(client, subject).await,
+        };
+        found.extend(if is_one { listed } else { none_if_unreadable(listed) }?);
     }
     let filters = if is_one { Vec::new() } else { over_filters(client, rooms).await? };
     if out.json {
@@ -503,7 +514,7 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
 }
 
 /// The age of the first message that is not done.
-fn age(consumer: &Consumer) -> Duration {
+pub fn age(consumer: &Consumer) -> Duration {
     Duration::from_millis(now_ms().saturating_sub(consumer.oldest_ms))
 }
 

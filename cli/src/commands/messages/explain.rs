@@ -1,8 +1,8 @@
 //! `explain`: the reason why a message can or cannot be read.
 
 use serde_json::json;
-use unibus_client::Received;
 use unibus_client::e2e::{Opened, Refusal};
+use unibus_client::{Received, Unibus};
 
 use super::consumer;
 use crate::args::{ExplainArgs, Global};
@@ -24,21 +24,9 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     let bus = bus(client)?;
     let step = format!("explain {} {}", args.subject, args.sequence);
     let place = MessagePlace { subject: args.subject.clone(), sequence: args.sequence };
-    let Opened { message, refusal, is_plain } = stored::message(&bus, &place, &step).await?;
-    let is_signed = !is_plain && bus.room_by_id(message.room_id).await.during(&step)?.policy.is_some_and(|it| it.sign);
-    let was_sealed = !is_plain && !is_signed;
-    let missing_key = match refusal {
-        Some(Refusal::KeyPending) => bus.keys().missing_key(&message).await.during(&step)?,
-        _ => String::new(),
-    };
-    let words = match refusal {
-        None if is_signed => format!(
-            "readable: from {} by device {}, who was a member of the room at that time; the message was signed for this \
-             room and has not been altered",
-            message.user, message.device
-        ),
-        _ => in_words(&message, refusal, was_sealed, &missing_key),
-    };
+    let opened = stored::message(&bus, &place, &step).await?;
+    let Explanation { was_sealed, is_signed, words } = Explanation::of(&bus, &opened, &step).await?;
+    let Opened { message, refusal, .. } = opened;
     let code = refusal.map(Refusal::as_str);
     out.either(
         "explain",
@@ -58,6 +46,39 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
         || words.clone(),
     )?;
     Ok(if refusal.is_none() { Exit::Done } else { Exit::Failed }.number())
+}
+
+/// The protection of a message, and the reason why it can or cannot be read.
+pub struct Explanation {
+    /// The message was encrypted.
+    pub was_sealed: bool,
+    /// The message is plaintext with its sender's signature.
+    pub is_signed: bool,
+    /// The verdict, and the remedy if the message cannot be read.
+    pub words: String,
+}
+
+impl Explanation {
+    /// Explains a message that was read with `bus`.
+    pub async fn of(bus: &Unibus, opened: &Opened, step: &str) -> Result<Self> {
+        let Opened { message, refusal, is_plain } = opened;
+        let is_signed =
+            !is_plain && bus.room_by_id(message.room_id).await.during(step)?.policy.is_some_and(|it| it.sign);
+        let was_sealed = !is_plain && !is_signed;
+        let missing_key = match refusal {
+            Some(Refusal::KeyPending) => bus.keys().missing_key(message).await.during(step)?,
+            _ => String::new(),
+        };
+        let words = match refusal {
+            None if is_signed => format!(
+                "readable: from {} by device {}, who was a member of the room at that time; the message was signed for \
+                 this room and has not been altered",
+                message.user, message.device
+            ),
+            _ => in_words(message, *refusal, was_sealed, &missing_key),
+        };
+        Ok(Self { was_sealed, is_signed, words })
+    }
 }
 
 fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool, missing_key: &str) -> String {

@@ -12,17 +12,20 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use zeroize::Zeroizing;
 
-use crate::args::{GateArgs, GateCommand, Global};
+use crate::args::{GateArgs, GateCommand, Global, StateRights};
 use crate::commands::people::identity::fill;
 use crate::exit::{Failure, Result};
 use crate::gate::{self, config};
 use crate::output::Output;
+use crate::rooms::state::Right;
 
 /// Runs `gate`, or one of its commands.
 pub async fn run(args: &GateArgs, global: &Global, out: Output) -> Result<()> {
     match &args.command {
         None => gate::serve(args.config.clone(), global, out).await,
-        Some(GateCommand::Token { name, publish, subscribe }) => add_token(&args.config, name, publish, subscribe, out),
+        Some(GateCommand::Token { name, publish, subscribe, state }) => {
+            add_token(&args.config, name, publish, subscribe, state, out)
+        }
     }
 }
 
@@ -31,11 +34,15 @@ fn add_token(
     name: &str,
     publish: &[SubjectFilter],
     subscribe: &[SubjectFilter],
+    state: &StateRights,
     out: Output,
 ) -> Result<()> {
-    if publish.is_empty() && subscribe.is_empty() {
+    // Only the rights that are given are written, so that a gate of an earlier version can still read the file.
+    let state_rights: Vec<_> = Right::ALL.into_iter().filter(|right| !right.rooms(state).is_empty()).collect();
+    if publish.is_empty() && subscribe.is_empty() && state_rights.is_empty() {
         return Err(Failure::usage(format!(
-            "token {name}: the token would have no rights; add --publish FILTER or --subscribe FILTER"
+            "token {name}: the token would have no rights; add --publish, --subscribe, --read-keys, --write-keys, \
+             --locks or --schedules with a filter"
         )));
     }
     let failed = |error| Failure::local(format!("write {}: {error}", path.display()));
@@ -55,11 +62,14 @@ fn add_token(
         format!("[{}]", filters.join(", "))
     };
     let end = if before.ends_with('\n') || before.is_empty() { "" } else { "\n" };
-    let written = format!(
+    let mut written = format!(
         "{before}{end}\n[[token]]\nname = \"{name}\"\nsha256 = \"{hash}\"\npublish = {}\nsubscribe = {}\n",
         list(publish),
         list(subscribe)
     );
+    for right in state_rights {
+        written += &format!("{} = {}\n", right.as_str(), list(right.rooms(state)));
+    }
     // The file is written only if the gate would accept it.
     config::Config::parse(path, &written)?;
     rewrite(path, written.as_bytes(), PRIVATE_MODE).map_err(failed)?;
@@ -90,7 +100,9 @@ mod tests {
         let out = Output { json: true, out_tty: false, err_tty: false };
         std::thread::scope(|scope| {
             for name in ["a", "b", "c", "d", "e", "f"] {
-                scope.spawn(move || add_token(path, name, &["ops.>".parse().unwrap()], &[], out).unwrap());
+                scope.spawn(move || {
+                    add_token(path, name, &["ops.>".parse().unwrap()], &[], &StateRights::default(), out).unwrap()
+                });
             }
         });
         assert_eq!(config::Config::load(path).unwrap().token.len(), 6);
@@ -102,16 +114,16 @@ mod tests {
         let path = dir.path().join("gate.toml");
         let out = Output { json: true, out_tty: false, err_tty: false };
         let all = ["ops.>".parse().unwrap()];
-        add_token(&path, "ci", &all, &[], out).unwrap();
-        add_token(&path, "board", &[], &all, out).unwrap();
+        add_token(&path, "ci", &all, &[], &StateRights::default(), out).unwrap();
+        add_token(&path, "board", &[], &all, &StateRights::default(), out).unwrap();
         let config = config::Config::load(&path).unwrap();
         let names: Vec<_> = config.token.iter().map(|token| &*token.name).collect();
         assert_eq!(names, ["ci", "board"]);
         let text = fs::read_to_string(&path).unwrap();
         assert!(!text.contains("ubg_"), "{text}");
-        let again = add_token(&path, "ci", &all, &[], out).unwrap_err();
+        let again = add_token(&path, "ci", &all, &[], &StateRights::default(), out).unwrap_err();
         assert!(again.message.contains("two tokens"), "{again:?}");
-        assert!(add_token(&path, "none", &[], &[], out).is_err());
+        assert!(add_token(&path, "none", &[], &[], &StateRights::default(), out).is_err());
         assert_eq!(fs::read_to_string(&path).unwrap(), text, "a refused one changes nothing");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }

@@ -17,8 +17,9 @@ use super::program::{self, Input, NotStarted, Outputs, Program};
 use super::sink::{Form, Sink};
 use crate::args::{Global, ReplyArgs, RequestArgs};
 use crate::body;
+use crate::embedded::Embedded;
 use crate::exit::{Failure, Happened, Result};
-use crate::output::{Output, count};
+use crate::output::{Output, count, preview};
 use crate::session::{During, Session, bus};
 use crate::stop::{Stop, interrupted};
 use crate::waits::Waits;
@@ -30,14 +31,15 @@ const PART_EVERY: Duration = Duration::from_millis(50);
 pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result<()> {
     let bus = bus(Session::open(global, out)?.client)?;
     let step = format!("request to {}", args.subject);
-    let question = match is_literal(std::env::args_os().skip(1), &args.body) {
+    let is_embedded = Embedded::current().is_some();
+    let question = match !is_embedded && is_literal(std::env::args_os().skip(1), &args.body) {
         true => args.body.clone().into_bytes(),
         false => body::read(&args.body).await.map_err(|failure| failure.during(&step))?,
     };
     let mut unread = None;
     let show = |part: &[u8]| {
         let mut output = std::io::stdout().lock();
-        if !out.json && unread.is_none() {
+        if !out.json && !is_embedded && unread.is_none() {
             unread = output.write_all(part).and_then(|()| output.flush()).err();
         }
     };
@@ -53,6 +55,11 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
     }
     if let Some(error) = unread {
         return Err(error.into());
+    }
+    if is_embedded {
+        let body = &reply.message.body;
+        out.hint(format!("{} has replied", reply.message.user));
+        return out.line(&std::str::from_utf8(body).map_or_else(|_| preview(body, None), str::to_owned));
     }
     let ends_line = reply.message.body.ends_with(b"\n");
     if out.json {

@@ -24,14 +24,8 @@ pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Resul
     match command {
         DeviceCommand::List { user } => {
             let client = Session::open(global, out)?.client;
-            let user = user.as_ref().unwrap_or(&client.identity().handle);
-            let step = format!("list the devices of {user}");
-            let sealer = sealer(client.clone())?;
-            let known = sealer.known(user).await.during(&step)?;
-            let replaced = sealer.replaced_key(user).await.during(&step)?;
-            let (found, fingerprint) = devices(&client, user, &step).await?;
-            let is_own = *user == client.identity().handle;
-            list(&found, &Trust { user, fingerprint, is_own, known, replaced }, out)?;
+            let (found, trust) = look_up(&client, user.as_ref().unwrap_or(&client.identity().handle)).await?;
+            list(&found, &trust, out)?;
         }
         DeviceCommand::Verify { device, user } => verify(*device, user.as_ref(), global, out).await?,
         DeviceCommand::Add { out: path, about } => {
@@ -44,16 +38,36 @@ pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Resul
     Ok(Exit::Done.number())
 }
 
+/// The devices of a user, and this device's trust in the user's key.
+pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Device>, Trust<'a>)> {
+    let step = format!("list the devices of {user}");
+    let sealer = sealer(client.clone())?;
+    let known = sealer.known(user).await.during(&step)?;
+    let replaced = sealer.replaced_key(user).await.during(&step)?;
+    let (found, fingerprint) = devices(client, user, &step).await?;
+    let is_own = *user == client.identity().handle;
+    Ok((found, Trust { user, fingerprint, is_own, known, replaced }))
+}
+
 /// A device, live or ended.
-struct Device {
-    id: DeviceId,
-    state: &'static str,
+pub struct Device {
+    /// Its id.
+    pub id: DeviceId,
+    /// `live`, `expired`, `retired` or `revoked`.
+    pub state: &'static str,
     /// Its description; an ended device has none.
-    bundle: Option<DeviceBundle>,
+    pub bundle: Option<DeviceBundle>,
+}
+
+impl Device {
+    /// Returns whether the device has neither expired nor been ended.
+    pub fn is_live(&self) -> bool {
+        self.state == "live"
+    }
 }
 
 /// The trust in a user's key, and its reasons.
-struct Trust<'a> {
+pub struct Trust<'a> {
     user: &'a Handle,
     /// SHA-256 of the key that a node reports.
     fingerprint: [u8; 32],
@@ -65,7 +79,7 @@ struct Trust<'a> {
 
 impl Trust<'_> {
     /// The kind of trust, and its history in words.
-    fn reason(&self) -> (&'static str, String) {
+    pub fn reason(&self) -> (&'static str, String) {
         let known = self.known.as_ref();
         match known.map(|known| (known.fingerprint == self.fingerprint, known.since_ms, known.verified_ms)) {
             _ if self.is_own => ("own", "it is your own".into()),
@@ -76,6 +90,9 @@ impl Trust<'_> {
                     signed(key)
                 ),
             ),
+            Some((false, 0, _)) => {
+                ("contradicted", "DO NOT BELIEVE IT: a trust file or an invitation names a different key".into())
+            }
             Some((false, since, _)) => {
                 ("contradicted", format!("DO NOT BELIEVE IT: a different key was seen first, on {}", rfc3339(since)))
             }
@@ -83,6 +100,7 @@ impl Trust<'_> {
             Some((true, _, None)) if let Some(key) = &self.replaced => {
                 ("seen", format!("trusted because it replaced an earlier key ({}); {COMPARE}", signed(key)))
             }
+            Some((true, 0, None)) => ("seen", "trusted because a trust file or an invitation names this key".into()),
             Some((true, since, None)) => (
                 "seen",
                 format!(
@@ -107,7 +125,7 @@ fn signed(key: &ReplacedKey) -> String {
 }
 
 /// The devices of a user, and SHA-256 of the user's key.
-async fn devices(client: &Client, user: &Handle, step: &str) -> Result<(Vec<Device>, [u8; 32])> {
+pub async fn devices(client: &Client, user: &Handle, step: &str) -> Result<(Vec<Device>, [u8; 32])> {
     let answer = client.device_list(user).await.during(step)?;
     let fingerprint = sha256(&answer.user_key);
     let Some(signed) = answer.device_list else { return Ok((Vec::new(), fingerprint)) };
@@ -155,7 +173,8 @@ fn list(devices: &[Device], trust: &Trust<'_>, out: Output) -> Result<()> {
     )
 }
 
-fn kind(bundle: &DeviceBundle) -> String {
+/// The kind of a device, with the owner of an agent.
+pub fn kind(bundle: &DeviceBundle) -> String {
     match bundle.kind() {
         DeviceKind::Agent => format!("agent of {}", bundle.owner),
         kind => kind.as_str_name().trim_start_matches("DEVICE_KIND_").to_lowercase(),

@@ -1,8 +1,10 @@
 //! `grant` and `auth`.
 
 use serde_json::{Value, json};
-use unibus_proto::principal::Principal;
-use unibus_proto::v1::{Grant, PrincipalGrants, Right};
+use unibus_client::Client;
+use unibus_proto::id::Handle;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{CheckAccessResponse, Grant, PrincipalGrants, Right, Room};
 
 use crate::args::{AuthCommand, Global, GrantArgs, GrantCommand, RightArg};
 use crate::exit::{Exit, Result};
@@ -75,11 +77,13 @@ pub fn in_words(grant: &Grant) -> String {
     format!("{} {}", names(grant).join(","), grant.filter)
 }
 
-fn names(grant: &Grant) -> Vec<&'static str> {
+/// The words for the rights of a grant.
+pub fn names(grant: &Grant) -> Vec<&'static str> {
     grant.rights().map(name).collect()
 }
 
-fn name(right: Right) -> &'static str {
+/// The word for a right.
+pub fn name(right: Right) -> &'static str {
     match right {
         Right::Publish => "publish",
         Right::Subscribe => "subscribe",
@@ -98,22 +102,47 @@ fn describe(grant: &Grant) -> Value {
 pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Result<u8> {
     let AuthCommand::CanI { user, right, subject } = command;
     let client = Session::open(global, out)?.client;
-    let during = format!("may {} {} {subject}", user.as_ref().map_or("I", |user| user.as_str()), name((*right).into()));
-    let answer = client.check_access(user.as_ref(), (*right).into(), subject).await.during(during)?;
+    let (answer, next) = check(&client, user.as_ref(), *right, subject).await?;
     let word = if answer.allowed { "yes" } else { "no" };
     out.either(
         "auth_can_i",
         || json!({ "allowed": answer.allowed, "rule": answer.rule, "right": name((*right).into()), "subject": subject.as_str() }),
         || format!("{word}: {}", answer.rule),
     )?;
-    if !answer.allowed && *right != RightArg::Manage {
-        let who = user.as_ref().map_or_else(|| "USER".into(), |user| Principal::User(user.clone()).to_string());
-        out.hint(match answer.rule.contains("only its members may") {
-            true => format!("next: ask an admin of the room to run: unibusctl room member add {subject} {who}"),
-            false => {
-                format!("next: ask an admin to run: unibusctl grant add {who} {} {subject}", name((*right).into()))
-            }
-        });
-    }
+    next.into_iter().for_each(|next| out.hint(format!("next: {next}")));
     Ok(if answer.allowed { Exit::Done } else { Exit::Failed }.number())
+}
+
+/// Checks a right of a user, by default the caller. A refusal comes with the way to get the right, if there is one.
+pub async fn check(
+    client: &Client,
+    user: Option<&Handle>,
+    right: RightArg,
+    subject: &Subject,
+) -> Result<(CheckAccessResponse, Option<String>)> {
+    let word = name(right.into());
+    let during = format!("may {} {word} {subject}", user.map_or("I", Handle::as_str));
+    let answer = client.check_access(user, right.into(), subject).await.during(during)?;
+    if answer.allowed || right == RightArg::Manage {
+        return Ok((answer, None));
+    }
+    let who = user.map_or("USER", Handle::as_str);
+    // The caller may not be able to see the room, and then only the rule can tell.
+    let needs_membership = answer.rule.contains("only its members may")
+        || client.room(subject).await.is_ok_and(|room| ignores_grants(&room, right));
+    let next = match needs_membership {
+        true => format!("ask an admin of the room to run: unibusctl room member add {subject} {who}"),
+        false => format!("ask an admin to run: unibusctl grant add {who} {word} {subject}"),
+    };
+    Ok((answer, Some(next)))
+}
+
+/// Returns whether only the members of a room can have a right there.
+fn ignores_grants(room: &Room, right: RightArg) -> bool {
+    let policy = room.policy.unwrap_or_default();
+    match right {
+        RightArg::Subscribe => policy.encrypt,
+        RightArg::Publish => policy.sign || (policy.encrypt && !room.guests),
+        _ => false,
+    }
 }

@@ -9,6 +9,7 @@ use unibus_proto::v1::{Invitation, RoomInvitation, StoredInvitation};
 
 use crate::args::{Global, InvitationCommand, InviteArgs};
 use crate::commands::rooms::room::role_name;
+use crate::commands::state::has_encrypted_state;
 use crate::exit::Result;
 use crate::output::Output;
 use crate::random::fill;
@@ -26,7 +27,7 @@ pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<(
     let mut terms = InvitationTerms::new(rooms, args.expires);
     terms.new_clients_only = args.new_clients_only;
 
-    let invited = Box::pin(sealer(client)?.invite(&token, &terms)).await;
+    let invited = Box::pin(sealer(client.clone())?.invite(&token, &terms)).await;
     let expires_ms = invited.during(&step).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room member add SUBJECT {handle}"));
@@ -47,6 +48,14 @@ pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<(
         || json!({ "handle": handle.as_str(), "token": text.as_str(), "expires": expires }),
         || text.to_string(),
     )?;
+    for subject in args.rooms.iter().map(|room| &room.subject) {
+        if Box::pin(has_encrypted_state(&client, subject)).await {
+            out.hint(format!(
+                "note: an invitation cannot carry the encryption keys of the values and schedules of {subject}; after \
+                 {handle} has joined, run: unibusctl kv share {subject}"
+            ));
+        }
+    }
     out.hint(format!(
         "this token works once, until {expires}; whoever has it can become {handle}, so send it privately\nnext: {handle} \
          runs `unibusctl join` and pastes it"
@@ -71,11 +80,15 @@ pub async fn run(command: &InvitationCommand, global: &Global, out: Output) -> R
 }
 
 /// An invitation as the nodes report it.
-struct Listed {
-    invitation: Invitation,
-    rooms: Vec<RoomInvitation>,
-    state: &'static str,
-    accepted_ms: Option<u64>,
+pub struct Listed {
+    /// The terms.
+    pub invitation: Invitation,
+    /// The rooms that the user joins.
+    pub rooms: Vec<RoomInvitation>,
+    /// `open`, `expired` or `used`.
+    pub state: &'static str,
+    /// The time at which it was used, in milliseconds since the Unix epoch.
+    pub accepted_ms: Option<u64>,
 }
 
 impl Listed {
@@ -112,11 +125,16 @@ impl Listed {
     }
 }
 
-async fn list(client: &Client, out: Output) -> Result<()> {
+/// All invitations, by handle.
+pub async fn listed(client: &Client) -> Result<Vec<Listed>> {
     const STEP: &str = "list invitations";
     let stored = client.list_invitations().await.during(STEP)?;
     let now_ms = client.node_time_ms().await.during(STEP)?;
-    let listed: Vec<Listed> = stored.into_iter().map(|stored| Listed::of(stored, now_ms)).collect();
+    Ok(stored.into_iter().map(|stored| Listed::of(stored, now_ms)).collect())
+}
+
+async fn list(client: &Client, out: Output) -> Result<()> {
+    let listed = listed(client).await?;
     if out.json {
         let invitations: Vec<Value> = listed.iter().map(Listed::describe).collect();
         return out.object("invitation_list", json!({ "invitations": invitations }));

@@ -19,6 +19,7 @@ use unibus_proto::v1::DeviceKind;
 use super::trust;
 use crate::args::{Global, JoinArgs};
 use crate::commands::rooms::room::role_name;
+use crate::commands::state::has_encrypted_state;
 use crate::exit::{Exit, Failure, Result};
 use crate::output::Output;
 use crate::passphrase;
@@ -57,6 +58,17 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let credentials = Credentials::from_profile(&name)?;
     if let Err(error) = credentials.bus(bus.client().clone()).keys().be_ready().await {
         out.hint(format!("warning: before using a forward-secret room, run `unibusctl whoami`: {}", error.message));
+    }
+
+    let entered = joined.rooms.iter().filter(|(_, role)| role.is_ok());
+    for subject in entered.filter_map(|(subject, _)| subject.parse().ok()) {
+        if Box::pin(has_encrypted_state(bus.client(), &subject)).await {
+            out.hint(format!(
+                "note: the values and schedules of {subject} report KEY_PENDING until a member has given you their \
+                 encryption keys; ask {} to run: unibusctl kv share {subject}",
+                joined.inviter
+            ));
+        }
     }
 
     let is_chosen = profiles.choose_name(None)?.is_some_and(|(chosen, _)| chosen == name);

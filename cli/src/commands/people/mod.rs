@@ -3,7 +3,7 @@
 pub mod device;
 pub mod grant;
 pub mod identity;
-mod invitation;
+pub mod invitation;
 pub mod join;
 pub mod key;
 pub mod service;

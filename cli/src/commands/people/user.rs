@@ -347,7 +347,8 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     out.table(&FIELDS, &rows)
 }
 
-fn fingerprint(user: &User) -> String {
+/// SHA-256 of a user's key, in hexadecimal.
+pub fn fingerprint(user: &User) -> String {
     hex(&sha256(&user.user_key))
 }
 
@@ -365,7 +366,8 @@ fn describe(user: &User) -> Value {
     })
 }
 
-fn role_name(role: UserRole) -> &'static str {
+/// The word for a role in the cluster.
+pub fn role_name(role: UserRole) -> &'static str {
     match role {
         UserRole::Unspecified => "none",
         UserRole::Member => "member",
@@ -373,7 +375,8 @@ fn role_name(role: UserRole) -> &'static str {
     }
 }
 
-fn status_name(status: UserStatus) -> &'static str {
+/// The word for the state of a user's access.
+pub fn status_name(status: UserStatus) -> &'static str {
     match status {
         UserStatus::Unspecified => "unknown",
         UserStatus::Active => "active",

@@ -2,14 +2,16 @@
 
 use serde_json::{Value, json};
 use unibus_client::e2e::GivenHistory;
+use unibus_client::state::Entry;
 use unibus_client::{AddedMember, Client};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
+use unibus_proto::v1::{Consumer, RoomMember, RoomRole, StateKind};
 
 use super::room::{hex, role_name};
 use crate::args::{Global, MemberCommand};
+use crate::commands::state::{some_names, state_of};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
 use crate::session::{During, Session, bus, confirm};
@@ -78,9 +80,60 @@ pub async fn run(command: &MemberCommand, global: &Global, out: Output) -> Resul
                      hour\nto take them over: unibusctl consumer put {subject} {name}"
                 ));
             }
+            // Users who have removed themselves can no longer list the keys.
+            if *user != client.identity().handle {
+                Box::pin(warn_of_known_values(&client, subject, user, out)).await;
+                Box::pin(warn_of_schedules(&client, subject, user, out)).await;
+            }
             told(out, subject, user, "none", done.sequence)
         }
     }
+}
+
+/// Names the keys of an encrypted room whose values a removed member may know.
+async fn warn_of_known_values(client: &Client, subject: &Subject, user: &Handle, out: Output) {
+    let keys = match entries(client, subject, StateKind::Key).await {
+        Ok(keys) if keys.is_empty() => return,
+        Ok(keys) => keys,
+        Err(failure) => return out.talk(format!("warning: {}; {user} may know their values", failure.message)),
+    };
+    out.talk(format!(
+        "warning: {user} may know the values of {}: {}\nchange those that are secrets, and then run: unibusctl kv \
+         reseal {subject}",
+        count(keys.len() as u64, "key"),
+        some_names(keys.iter().map(|key| &key.name), &format!("unibusctl kv list {subject}"))
+    ));
+}
+
+/// Names the schedules of a removed member, which stop firing.
+async fn warn_of_schedules(client: &Client, subject: &Subject, user: &Handle, out: Output) {
+    let mut schedules = match entries(client, subject, StateKind::Schedule).await {
+        Ok(schedules) => schedules,
+        Err(failure) => return out.talk(format!("warning: {}; those of {user} may stop firing", failure.message)),
+    };
+    schedules.retain(|schedule| schedule.user == user.as_str());
+    if schedules.is_empty() {
+        return;
+    }
+    let list = format!("unibusctl schedule list {subject} --bodies");
+    out.talk(format!(
+        "warning: {user} has put {}, which cannot fire unless {user} may publish in the room: {}\nto keep a schedule, put \
+         it again yourself; to see them, run: {list}",
+        count(schedules.len() as u64, "schedule"),
+        some_names(schedules.iter().map(|schedule| &schedule.name), &list)
+    ));
+}
+
+/// The schedules of a room, or its keys if they are encrypted.
+async fn entries(client: &Client, subject: &Subject, kind: StateKind) -> Result<Vec<Entry>> {
+    let step = format!("list the {}s of {subject}", kind.noun());
+    let room = client.room(subject).await.during(&step)?;
+    let is_wanted = kind == StateKind::Schedule || room.policy.is_some_and(|policy| policy.encrypt);
+    if !is_wanted || !client.has_state(&room, kind).await.during(&step)? {
+        return Ok(Vec::new());
+    }
+    let state = state_of(client, subject).await.map_err(|failure| failure.during(&step))?;
+    Ok(state.list_of(kind, "").await.during(step)?.entries)
 }
 
 /// The names of a user's consumers that have jobs left in a work queue; `None` in other rooms, or if that is unknown.

@@ -33,8 +33,7 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
             update(subject, *share_history, keyrings, *guests, *retain, global, out).await
         }
         RoomCommand::List { filter, limit, all } => {
-            let with_own = *all || filter.as_ref().is_some_and(names_own);
-            list(&Session::open(global, out)?.client, filter.as_ref(), (*limit, with_own), out).await
+            list(&Session::open(global, out)?.client, filter.as_ref(), *limit, *all, out).await
         }
         RoomCommand::Info { subject } => info(&Session::open(global, out)?.client, subject, out).await,
         RoomCommand::AcceptRestore { subject } => accept_restore(subject, global, out).await,
@@ -230,13 +229,27 @@ fn names_own(filter: &SubjectFilter) -> bool {
     ["check.", "bench."].iter().any(|beginning| filter.as_str().starts_with(beginning))
 }
 
-async fn list(
+/// A part of the list of rooms.
+pub struct RoomPage {
+    /// The rooms, by subject.
+    pub rooms: Vec<Room>,
+    /// The token of the next page; empty after the last one.
+    pub token: String,
+    /// Number of the rooms of `check` and `bench` that were omitted.
+    pub left_out: usize,
+}
+
+/// At most `limit` rooms from a page token on. Those of `check` and `bench` need `all`, or a filter that names them.
+pub async fn page(
     client: &Client,
     filter: Option<&SubjectFilter>,
-    (limit, with_own): (u32, bool),
-    out: Output,
-) -> Result<()> {
-    let (mut rooms, mut token, mut left_out) = (Vec::new(), String::new(), 0);
+    mut token: String,
+    limit: u32,
+    all: bool,
+) -> Result<RoomPage> {
+    let with_own = all || filter.is_some_and(names_own);
+    let mut rooms = Vec::new();
+    let mut left_out = 0;
     loop {
         let wanted = limit.saturating_sub(rooms.len() as u32).clamp(1, PAGE_MAX);
         let (mut page, next) = client.list_rooms_page(filter, wanted, &token).await.during("list rooms")?;
@@ -250,6 +263,11 @@ async fn list(
         }
     }
     rooms.truncate(limit as usize);
+    Ok(RoomPage { rooms, token, left_out })
+}
+
+async fn list(client: &Client, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
+    let RoomPage { rooms, token, left_out } = page(client, filter, String::new(), limit, all).await?;
     if out.json {
         let list: Vec<_> = rooms.iter().map(describe).collect();
         return out.object("room_list", json!({ "rooms": list, "more": !token.is_empty(), "left_out": left_out }));
@@ -334,7 +352,7 @@ async fn letter_readers(
 }
 
 /// The way in which the keys of a room reach its readers; `None` for a plaintext room.
-fn kind_of_keys(room: &Room) -> Option<&'static str> {
+pub fn kind_of_keys(room: &Room) -> Option<&'static str> {
     let kind = if room.keyrings { "keyrings" } else { "forward-secret" };
     room.policy.is_some_and(|policy| policy.encrypt).then_some(kind)
 }
@@ -386,7 +404,8 @@ fn policy_words(room: &Room) -> String {
     words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(",")
 }
 
-fn room_id(room: &Room) -> String {
+/// The id of a room as text.
+pub fn room_id(room: &Room) -> String {
     RoomId::from_bytes(&room.room_id).map_or_else(|_| hex(&room.room_id), |id| id.to_string())
 }
 

@@ -82,7 +82,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         out.talk(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
     }
     let members = if args.with_members { members::add(&client, &saved, new).await? } else { Members::default() };
-    report(args, Counts { unreadable: unreadable.len() as u64, ..counts }, &members, out)
+    report(args, &saved, Counts { unreadable: unreadable.len() as u64, ..counts }, &members, out)
 }
 
 /// The name of the producer. A run that leaves out other messages numbers them differently, and so cannot continue.
@@ -101,7 +101,7 @@ async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Imp
         .await
 }
 
-fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Output) -> Result<()> {
+fn report(args: &BackupExtractArgs, saved: &SavedRoom, counts: Counts, members: &Members, out: Output) -> Result<()> {
     let (room, new) = (&args.room, &args.new_room);
     out.either(
         "backup_extract",
@@ -110,6 +110,7 @@ fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Outp
                 "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known,
                 "left_out": counts.left_out, "unreadable": counts.unreadable, "files_without_content": counts.hollow,
                 "erased": counts.erased, "members": members.added, "members_left_out": members.left_out,
+                "keys_left_out": saved.values, "schedules_left_out": saved.schedules,
             })
         },
         || {
@@ -122,6 +123,13 @@ fn report(args: &BackupExtractArgs, counts: Counts, members: &Members, out: Outp
             "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
              those that have not expired, {WHOLE}",
             count(counts.left_out, "message")
+        ));
+    }
+    if saved.values + saved.schedules > 0 {
+        out.talk(format!(
+            "warning: left out the room's {} (`kv`) and {}, because this command copies only messages; to get them, {WHOLE}",
+            count(saved.values, "key"),
+            count(saved.schedules, "schedule")
         ));
     }
     if counts.erased > 0 {

@@ -21,7 +21,7 @@ use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow, SubjectRow};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{BackupRecord, Delivery, delivery::Entry};
+use unibus_proto::v1::{BackupRecord, Delivery, StateKind, delivery::Entry};
 
 use super::REPORT;
 use crate::exit::{Failure, Result};
@@ -42,6 +42,10 @@ pub struct SavedRoom {
     pub keys: Arc<SavedKeys>,
     /// Its members, by handle.
     pub members: Vec<(String, MemberRow)>,
+    /// The number of its keys with values.
+    pub values: u64,
+    /// The number of its schedules.
+    pub schedules: u64,
     /// The erased messages whose content the backup may still have.
     erasing: BTreeSet<u64>,
     owner: FileOwner,
@@ -90,7 +94,10 @@ impl SavedRoom {
             shard.rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
         }
         let members = shard.members(id)?;
-        Ok(Self { id, row, keys: keys.into(), members, erasing: shard.erasing(id)?, owner: shard.owner, files })
+        let values = shard.count_state(id, StateKind::Key)?;
+        let schedules = shard.count_state(id, StateKind::Schedule)?;
+        let erasing = shard.erasing(id)?;
+        Ok(Self { id, row, keys: keys.into(), members, values, schedules, erasing, owner: shard.owner, files })
     }
 
     /// Its entries, from the oldest one that was kept, without messages that were erased or had a time to live: they were to
@@ -153,6 +160,18 @@ impl<'a> Snapshot<'a> {
             _ => false,
         })?;
         Ok(members)
+    }
+
+    /// The number of a room's keys, locks or schedules.
+    fn count_state(&self, room: RoomId, kind: StateKind) -> Result<u64> {
+        let first = Key::Entry(room, kind as u8, "").encode();
+        let mut count = 0;
+        self.rows_from(&first, |key, _| {
+            let is_counted = key.starts_with(&first);
+            count += u64::from(is_counted);
+            is_counted
+        })?;
+        Ok(count)
     }
 
     /// The sequences of a room's erased messages that were not wiped yet.

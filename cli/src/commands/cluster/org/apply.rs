@@ -11,6 +11,7 @@ use unibus_proto::v1::Right;
 use super::file::GrantedRight;
 use super::plan::Change;
 use crate::commands::rooms::member;
+use crate::commands::state::state_of;
 use crate::exit::{Failure, Result};
 use crate::session::During;
 
@@ -68,6 +69,12 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::RemoveConsumer { subject, name } => {
             client.remove_consumer(&of::<Subject>(subject)?, &of(name)?).await.map(drop)
         }
+        Change::PutSchedule { subject, name, schedule, .. } => {
+            return schedule.put(client, &of(subject)?, name, &step).await;
+        }
+        Change::RemoveSchedule { subject, name } => {
+            return state_of(client, &of(subject)?).await?.unschedule(name).await.map(drop).during(step);
+        }
     };
     done.during(step)
 }
@@ -107,6 +114,10 @@ impl fmt::Display for Change {
                 write!(f, "{} consumer {name} of room {subject}", if *is_new { '+' } else { '~' })
             }
             Self::RemoveConsumer { subject, name } => write!(f, "- consumer {name} of room {subject}"),
+            Self::PutSchedule { subject, name, is_new, .. } => {
+                write!(f, "{} schedule {name:?} of room {subject}", if *is_new { '+' } else { '~' })
+            }
+            Self::RemoveSchedule { subject, name } => write!(f, "- schedule {name:?} of room {subject}"),
         }
     }
 }

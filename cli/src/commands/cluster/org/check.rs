@@ -104,6 +104,7 @@ fn room(room: &Room) -> Checked {
         name::<ConsumerName>(consumer_name)?;
         consumer(settings).map_err(|why| format!("consumer {consumer_name}: {why}"))?;
     }
+    entries(&room.schedules).try_for_each(|(name, schedule)| schedule.check(name))?;
     at_most("consumers", entries(&room.consumers).count(), CONSUMERS_PER_USER_MAX)?;
     fits_kind(room, room.policy())
 }
@@ -116,6 +117,12 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
         return Err("the room stores no messages (`stored = false`), so it cannot have retention limits, shared \
                     history or consumers; remove those settings from the file"
             .into());
+    }
+    if entries(&room.schedules).next().is_some() && (!policy.persist || room.forward_secret == Some(true)) {
+        return Err(
+            "a room that stores no messages or is forward secret cannot have schedules; remove them from the file"
+                .into(),
+        );
     }
     if policy.encrypt && given.sign {
         return Err("only a plaintext room (`encrypted = false`) can be signed; remove `signed` from the file".into());

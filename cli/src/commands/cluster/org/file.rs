@@ -6,6 +6,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use unibus_client::RoomSettings;
 use unibus_proto::input::text;
 use unibus_proto::v1::{self, ConsumerSettings, Right, RoomPolicy, RoomRetention, RoomRole, UserRole};
+use zeroize::Zeroizing;
+
+use super::schedules::Schedule;
 
 /// Rights by user or role, then by filter.
 pub type Grants = BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>;
@@ -119,6 +122,9 @@ pub struct Room {
     /// Consumers of the user who runs the command, by name.
     #[serde(skip_serializing_if = "is_empty")]
     pub consumers: Table<Consumer>,
+    /// Repeating schedules, by name.
+    #[serde(skip_serializing_if = "is_empty")]
+    pub schedules: Table<Schedule>,
 }
 
 /// A consumer. What is not given stays as it is, or has its default.
@@ -159,11 +165,13 @@ fn is_empty<T>(table: &Table<T>) -> bool {
     entries(table).next().is_none()
 }
 
-fn is_false(value: &bool) -> bool {
+/// Returns whether a switch is off, and so left out of the file.
+pub fn is_false(value: &bool) -> bool {
     !value
 }
 
-fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+/// Returns whether a number is 0, and so left out of the file.
+pub fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -184,7 +192,7 @@ mod key {
 }
 
 /// Durations as `90m` or `7d`.
-mod age {
+pub mod age {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
@@ -243,7 +251,8 @@ fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, 
 impl Org {
     /// Reads the text of a file, and refuses what no cluster would accept.
     pub fn parse(written: &str) -> Result<Self, String> {
-        let org = text::parse(written, |written| toml::from_str(written));
+        // A body of several lines must not depend on the line ends with which the file was saved.
+        let org = text::parse(&Zeroizing::new(written.replace("\r\n", "\n")), |written| toml::from_str(written));
         let org = org.map_err(|error: toml::de::Error| error.to_string().trim_end().to_owned())?;
         super::check::org(&org)?;
         Ok(org)
@@ -269,6 +278,7 @@ impl Room {
             retain_messages: persist.then_some(max_messages),
             members: None,
             consumers: None,
+            schedules: None,
         }
     }
 

@@ -1,23 +1,27 @@
-//! `export` and `apply`: users, grants, rooms, members and consumers as a file.
+//! `export` and `apply`: users, grants, rooms, members, schedules and consumers as a file.
 
 mod apply;
 mod check;
 mod file;
 mod filters;
 mod plan;
+mod plan_id;
 mod read;
 mod rehearsal;
+mod schedules;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
 use serde_json::json;
+use tokio::io::AsyncReadExt;
 use unibus_proto::input::text;
 use zeroize::Zeroizing;
 
 use crate::again::Again;
 use crate::args::{ApplyArgs, Global, Removal};
+use crate::embedded::{self, Embedded};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{Output, count};
 use crate::session::Session;
@@ -26,12 +30,22 @@ use plan::Plan;
 use rehearsal::Rehearsal;
 
 /// `export`.
-pub async fn export(all_settings: bool, global: &Global, out: Output) -> Result<()> {
+pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let mut org = read::present(&client, None).await?;
+    let (mut org, _) = read::present(&client, None, out).await?;
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
         filters::omit_given(&mut org);
+    }
+    if !with_bodies {
+        schedules::omit_secret_bodies(&mut org);
+    }
+    if let omitted @ 1.. = schedules::without_body(&org) {
+        let reason = if with_bodies { "this device cannot read them" } else { "to include them, add --with-bodies" };
+        out.talk(format!(
+            "note: the file omits the encrypted bodies of {}; {reason}",
+            count(omitted as u64, "schedule")
+        ));
     }
     if out.json {
         return out.object("org", serde_json::to_value(&org).map_err(|error| Failure::local(error.to_string()))?);
@@ -49,8 +63,9 @@ pub async fn export(all_settings: bool, global: &Global, out: Output) -> Result<
 /// `apply`; the number is the exit code.
 pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8> {
     let name = args.file.display();
-    let text =
-        read_text(&args.file).map_err(|error| Failure::local(format!("read {name}: {error}; nothing was changed")))?;
+    let text = read_text(&args.file)
+        .await
+        .map_err(|error| Failure::local(format!("read {name}: {error}; nothing was changed")))?;
     let wanted = Org::parse(&text).map_err(|why| {
         Failure::usage(format!("{name}: {why}; nothing was changed"))
             .remedy("`unibusctl export` prints an example of the file format")
@@ -61,13 +76,21 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
         return Err(Failure::usage(why).remedy("list the user in [users], without `revoked = true`"));
     }
     let client = Session::open(global, out)?.client;
-    let present = read::present(&client, Some(&wanted)).await?;
+    let (present, origins) = read::present(&client, Some(&wanted), out).await?;
     read::check_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
     })?;
 
     let me = client.identity().handle.as_str();
     let mut plan = Plan::of(&present, &wanted, &args.remove, &args.reinstate, me);
+    let id = origins.id_of(&plan.changes, &present, client.cluster_id());
+    if let Some(expected) = args.plan.as_ref().filter(|expected| **expected != id) {
+        let message = format!(
+            "{name}: the cluster or the file has changed since the dry run: found plan {id}, expected {expected:?}; \
+             nothing was changed"
+        );
+        return Err(Failure::named("CONDITION_FAILED", message).remedy("make a new dry run, and look at its changes"));
+    }
     let mut rehearsal = match args.dry_run {
         true => {
             let policy = client.status(None).await?.policy.unwrap_or_default();
@@ -84,9 +107,10 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
         if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
                 let step = format!("{change}, after {}", count(done.len() as u64, "change"));
-                return Err(failure
-                    .during(step)
-                    .remedy("run the same command again; it applies only the remaining changes"));
+                return Err(failure.during(step).remedy(match args.plan {
+                    Some(_) => "make a new dry run; it lists only the remaining changes",
+                    None => "run the same command again; it applies only the remaining changes",
+                }));
             }
             let step = format!("{change}: ");
             plan.cannot.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
@@ -97,26 +121,36 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
         }
         done.push(change.to_string());
     }
-    tell(args, &done, &plan, out)?;
+    tell(args, &done, &plan, &id, out)?;
     Ok(if plan.cannot.is_empty() { Exit::Done } else { Exit::Partly }.number())
 }
 
 /// Reads a file, or standard input for `-`.
-fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
+async fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
     let mut bytes = Vec::new();
     match path.as_os_str() == "-" {
-        true => io::stdin().read_to_end(&mut bytes)?,
+        true => embedded::stdin().read_to_end(&mut bytes).await?,
         false => File::open(path)?.read_to_end(&mut bytes)?,
     };
     Ok(text::decode(&bytes)?)
 }
 
-fn tell(args: &ApplyArgs, done: &[String], plan: &Plan, out: Output) -> Result<()> {
+fn tell(args: &ApplyArgs, done: &[String], plan: &Plan, id: &str, out: Output) -> Result<()> {
     let Plan { cannot, kept, missing_tables, .. } = plan;
+    if let Some(embedded) = Embedded::current() {
+        embedded.transcript.lock().plan = Some(id.into());
+    }
     if out.json {
         let kept: Vec<_> =
             kept.iter().map(|(kind, what)| json!({ "what": what, "remove": kind.to_string() })).collect();
-        let value = json!({ "dry_run": args.dry_run, "changes": done, "cannot": cannot, "kept": kept, "missing_tables": missing_tables });
+        let value = json!({
+            "dry_run": args.dry_run,
+            "plan": id,
+            "changes": done,
+            "cannot": cannot,
+            "kept": kept,
+            "missing_tables": missing_tables,
+        });
         return out.object("apply", value);
     }
     cannot.iter().for_each(|why| out.talk(format!("cannot: {why}")));
@@ -130,7 +164,12 @@ fn tell(args: &ApplyArgs, done: &[String], plan: &Plan, out: Output) -> Result<(
         (true, _) if !cannot.is_empty() => "nothing was changed".into(),
         (true, _) if kept.iter().any(|(kind, _)| *kind == Removal::Messages) => "nothing was changed".into(),
         (true, _) => "nothing to change".into(),
-        (false, true) => format!("nothing was changed\nnext: {}", Again::of_process().without_flag("--dry-run").line()),
+        // The console offers the next step itself.
+        (false, true) if Embedded::current().is_some() => "nothing was changed".into(),
+        (false, true) => {
+            let next = Again::of_process().without_flag("--dry-run").with("--plan", id);
+            format!("nothing was changed\nnext: {}", next.line())
+        }
         (false, false) => format!("{} made", count(done.len() as u64, "change")),
     });
     Ok(())

@@ -7,6 +7,7 @@ use unibus_proto::id::Handle;
 use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
 use super::filters::{self, Placed};
+use super::schedules::Schedule;
 use crate::args::Removal;
 use crate::commands::rooms::room::retention_words;
 
@@ -30,6 +31,8 @@ pub enum Change {
     RemoveMember { subject: String, user: String },
     PutConsumer { subject: String, name: String, consumer: Consumer, is_new: bool },
     RemoveConsumer { subject: String, name: String },
+    PutSchedule { subject: String, name: String, schedule: Schedule, is_new: bool },
+    RemoveSchedule { subject: String, name: String },
 }
 
 /// Everything that differs.
@@ -218,6 +221,7 @@ impl Differ<'_> {
                     self.policy(subject, known, room);
                     self.members(subject, &known.members, &room.members);
                     self.consumers(subject, &known.consumers, &room.consumers, wanted);
+                    self.schedules(subject, &known.schedules, &room.schedules);
                 }
                 None => {
                     self.plan.changes.push(Change::CreateRoom { subject: subject.clone(), room: room.clone() });
@@ -225,6 +229,7 @@ impl Differ<'_> {
                     self.members(subject, &creator, &room.members);
                     let given = room.policy().persist.then(|| filters::given_to(present, subject));
                     self.consumers(subject, &given, &room.consumers, wanted);
+                    self.schedules(subject, &None, &room.schedules);
                 }
             }
         }
@@ -334,6 +339,28 @@ impl Differ<'_> {
             if self.has_table(wanted, Removal::Consumers, &format!("rooms.{subject:?}.consumers")) {
                 let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
                 self.remove(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
+            }
+        }
+    }
+
+    fn schedules(&mut self, subject: &str, known: &Table<Schedule>, wanted: &Table<Schedule>) {
+        for (name, schedule) in entries(wanted) {
+            let present = get(known, name);
+            match schedule.change_from(present) {
+                Ok(None) => {}
+                Ok(Some(schedule)) => self.plan.changes.push(Change::PutSchedule {
+                    subject: subject.into(),
+                    name: name.clone(),
+                    schedule,
+                    is_new: present.is_none(),
+                }),
+                Err(why) => self.plan.cannot.push(format!("schedule {name:?} of room {subject}: {why}")),
+            }
+        }
+        for (name, _) in unlisted(known, wanted) {
+            if self.has_table(wanted, Removal::Schedules, &format!("rooms.{subject:?}.schedules")) {
+                let change = Change::RemoveSchedule { subject: subject.into(), name: name.clone() };
+                self.remove(Removal::Schedules, format!("schedule {name:?} of room {subject}"), change);
             }
         }
     }

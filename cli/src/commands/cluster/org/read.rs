@@ -8,10 +8,13 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, UserRole, UserStatus};
 
-use super::file::{GrantedRight, Grants, Org, Room, User, entries, get};
-use super::filters;
+use super::file::{GrantedRight, Grants, Org, Room, Table, User, entries, get};
+use super::plan_id::Origins;
+use super::schedules::Schedule;
+use super::{filters, schedules};
 use crate::commands::rooms::own_rooms::is_own;
-use crate::exit::{Failure, Result};
+use crate::exit::{Exit, Failure, Result};
+use crate::output::Output;
 use crate::session::During;
 
 /// Rooms that are read at the same time.
@@ -19,7 +22,7 @@ const READERS: usize = 16;
 
 /// Reads users, grants, consumers over filters and rooms. With a `wanted` state, members and consumers are read only in the
 /// rooms that its plan depends on.
-pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
+pub async fn present(client: &Client, wanted: Option<&Org>, out: Output) -> Result<(Org, Origins)> {
     let users = client.list_users().await.during("list users")?;
     let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
     let found = client.list_grants(None).await.during("list grants")?;
@@ -31,12 +34,14 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
         }
     }
 
+    let mut origins = Origins::default();
     let mut consumers = BTreeMap::<_, BTreeMap<_, _>>::new();
     for found in client.filter_consumers().await.during("list the consumers over filters")? {
         // The filter of a gate's forward has no wildcard, and its consumer is listed with the room.
         if found.name.starts_with("gate-") && !found.filter.contains(['*', '>']) {
             continue;
         }
+        origins.add_filter(&found);
         consumers.entry(found.filter.clone()).or_default().insert(found.name.clone(), (&found).into());
     }
     let mut org = Org { users: Some(users), grants: Some(grants), consumers: Some(consumers), rooms: None };
@@ -54,10 +59,21 @@ pub async fn present(client: &Client, wanted: Option<&Org>) -> Result<Org> {
         let is_read = wanted.is_none()
             || is_named(&room)
             || new_with_key.iter().any(|it| filters::covers(it.filter, &room.subject));
-        async move { Ok::<_, Failure>((room.subject.clone(), room_of(client, &room, is_read).await?)) }
+        let is_listed = wanted.is_some_and(|it| get(&it.rooms, &room.subject).is_some_and(|it| it.schedules.is_some()));
+        async move {
+            let (mut found, consumers) = room_of(client, &room, is_read).await?;
+            if is_read {
+                found.schedules = schedules_of(client, &room, is_listed, out).await?;
+            }
+            Ok::<_, Failure>((room, found, consumers))
+        }
     });
-    org.rooms = Some(stream::iter(read).buffered(READERS).try_collect().await?);
-    Ok(org)
+    let read = stream::iter(read).buffered(READERS).map_ok(|(room, found, consumers)| {
+        origins.add_room(&room, &consumers);
+        (room.subject, found)
+    });
+    org.rooms = Some(read.try_collect().await?);
+    Ok((org, origins))
 }
 
 /// Adds the grants of the admin role, which decide whether the user may create rooms.
@@ -93,22 +109,34 @@ fn user_of(user: &v1::User) -> Result<User> {
     Ok(User { key, role: Some(user.role().into()), revoked: user.status() == UserStatus::Revoked })
 }
 
-async fn room_of(client: &Client, room: &v1::Room, is_read: bool) -> Result<Room> {
+/// A room in the form of the file, and its consumers as the nodes have listed them.
+async fn room_of(client: &Client, room: &v1::Room, is_read: bool) -> Result<(Room, Vec<v1::Consumer>)> {
     let found = Room::of(room);
     if !is_read {
         // The dry run needs the user's own role, to tell whether the user may remove the room.
         let own = (client.identity().handle.to_string(), room.own_role().into());
-        return Ok(Room { members: Some([own].into()), ..found });
+        return Ok((Room { members: Some([own].into()), ..found }, Vec::new()));
     }
     let subject: Subject = room.subject.parse().map_err(|error| Failure::local(format!("{error}")))?;
     let members = client.members(&subject).await.during(format!("members of room {subject}"))?;
     let members = members.iter().map(|member| (member.user.clone(), member.role().into())).collect();
-    let consumers = match found.policy().persist {
+    let listed = match found.policy().persist {
         true => client.consumers(&subject).await.during(format!("consumers of {subject}"))?,
         false => Vec::new(),
     };
-    let consumers = consumers.iter().map(|of| (of.name.clone(), of.into())).collect();
-    Ok(Room { members: Some(members), consumers: Some(consumers), ..found })
+    let consumers = listed.iter().map(|of| (of.name.clone(), of.into())).collect();
+    Ok((Room { members: Some(members), consumers: Some(consumers), ..found }, listed))
+}
+
+/// The schedules of a room. Unless a file lists some, a room that this device cannot verify does not stop the command.
+async fn schedules_of(client: &Client, room: &v1::Room, is_listed: bool, out: Output) -> Result<Table<Schedule>> {
+    match Box::pin(schedules::present(client, room)).await {
+        Err(failure) if !is_listed && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
+            out.talk(format!("warning: left out the schedules of room {}: {}", room.subject, failure.message));
+            Ok(None)
+        }
+        found => found.map(Some),
+    }
 }
 
 /// Refuses members and grantees that are neither in the file nor in the cluster.

@@ -67,6 +67,7 @@ impl<'a> Rehearsal<'a> {
             Change::UpdateRoom { subject, room, .. } => {
                 let known = self.room(Right::Manage, subject)?;
                 room.settings_over(known.policy()).check(Some(&known.described())).map_err(|error| error.message)?;
+                known.forward_secret = room.forward_secret.or(known.forward_secret);
             }
             Change::RemoveRoom { subject } => drop(self.room(Right::Manage, subject)?),
             Change::AddMember { subject, user, role } | Change::SetMember { subject, user, role } => {
@@ -80,6 +81,12 @@ impl<'a> Rehearsal<'a> {
                 at_most("consumers", count, CONSUMERS_PER_USER_MAX)?;
                 consumers.insert(name.clone(), consumer.clone());
             }
+            Change::PutSchedule { subject, .. } => {
+                if self.room(Right::Publish, subject)?.forward_secret == Some(true) {
+                    return Err(format!("room {subject} is forward secret; use an encrypted room with keyrings"));
+                }
+            }
+            Change::RemoveSchedule { subject, .. } => drop(self.room(Right::Publish, subject)?),
             // Grants are withdrawn after all changes that need them.
             Change::Withdraw { .. } | Change::RemoveFilter { .. } | Change::RemoveConsumer { .. } => {}
         }
@@ -136,6 +143,7 @@ impl<'a> Rehearsal<'a> {
         Err(match right {
             Right::Create => format!("{me} may not create {subject}; grant {me} the right `create` on it"),
             Right::Manage => format!("{me} is not an admin of room {subject}; ask one of its admins to do this"),
+            Right::Publish => format!("{me} may not publish in room {subject}; ask one of its admins for that right"),
             _ => format!("{me} may not read room {subject}; ask one of its admins to add {me}"),
         })
     }

@@ -3,7 +3,7 @@
 mod ask;
 mod rooms;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use unibus_client::{Client, ProfileChoice, Start, Unibus};
 use unibus_proto::files::{FileError, Identity, Profile, trust_path};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{ConsumerSettings, DeviceKind, UserRole, delivery};
+use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, UserRole, delivery};
 
 use crate::args::{AgentCommand, Global};
 use crate::commands::people::identity::{fill, refused};
@@ -148,21 +148,29 @@ fn identity(name: &Handle, owner: &Handle, path: &Path) -> Result<Identity> {
     }
 }
 
-async fn list(bus: &Unibus, out: Output) -> Result<()> {
+/// The names of the agents that the caller can see, each with its room for announcements if the caller may read that.
+pub async fn agents(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.*"))).await.during("list the agents")?;
-    // A user who may not read an agent's announcements can still see whether it runs.
-    let names: BTreeSet<&str> = rooms
-        .iter()
-        .filter_map(|room| room.subject.strip_prefix("agent.")?.split_once('.'))
-        .filter(|(_, place)| [Place::Out.as_str(), Place::Live.as_str()].contains(place))
-        .map(|(name, _)| name)
-        .collect();
-    let found = names.into_iter().map(async |name| {
-        let told_ms = match rooms.iter().find(|room| room.subject == format!("agent.{name}.out")) {
-            Some(room) => last_ms(bus.client(), room).await,
-            None => None,
+    let mut agents = BTreeMap::new();
+    for room in &rooms {
+        let Some((name, place)) = room.subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) else {
+            continue;
         };
-        (name.to_owned(), is_there(bus, name).await, told_ms)
+        if place == Place::Out.as_str() {
+            agents.insert(name.to_owned(), Some(room.clone()));
+        } else if place == Place::Live.as_str() {
+            // A user who may not read an agent's announcements can still see whether it runs.
+            agents.entry(name.to_owned()).or_default();
+        }
+    }
+    Ok(agents)
+}
+
+async fn list(bus: &Unibus, out: Output) -> Result<()> {
+    let found = agents(bus).await?.into_iter().map(async |(name, announcements)| {
+        let told_ms = last_ms(bus.client(), announcements.as_ref()).await;
+        let is_there = is_there(bus, &name).await;
+        (name, is_there, told_ms)
     });
     let found = futures::future::join_all(found).await;
     if out.json {
@@ -183,7 +191,7 @@ async fn list(bus: &Unibus, out: Output) -> Result<()> {
 }
 
 /// Returns whether a program listens as the agent: a message to its ephemeral room reaches a node with subscribers.
-async fn is_there(bus: &Unibus, name: &str) -> bool {
+pub async fn is_there(bus: &Unibus, name: &str) -> bool {
     let Ok(room) = Place::Live.of(name) else { return false };
     let look = async {
         let publisher = bus.publisher_with(room.as_str(), |publisher| publisher.patience(LOOK)).await?;
@@ -193,7 +201,8 @@ async fn is_there(bus: &Unibus, name: &str) -> bool {
 }
 
 /// Time at which the newest message of a room was stored.
-async fn last_ms(client: &Client, room: &unibus_proto::v1::Room) -> Option<u64> {
+pub async fn last_ms(client: &Client, room: Option<&Room>) -> Option<u64> {
+    let room = room?;
     let subject: Subject = room.subject.parse().ok()?;
     let newest = client.fetch(&subject, room.head, 1).await.ok()?.deliveries.pop()?;
     matches!(newest.entry, Some(delivery::Entry::Message(_))).then_some(newest.time_ms)

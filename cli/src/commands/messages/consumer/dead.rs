@@ -41,13 +41,13 @@ pub async fn run(client: &Client, command: &DeadCommand, out: Output) -> Result<
 }
 
 /// The dead letters of a consumer.
-pub(super) fn letters(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<DeadLetters> {
+pub fn letters(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<DeadLetters> {
     let bus = bus(client.clone())?;
     Ok(bus.dead_letters(subject.as_str(), name.as_str())?)
 }
 
 /// The words for the reason of a dead message.
-pub(super) fn reason(dead: &DeadMessage) -> String {
+pub fn reason(dead: &DeadMessage) -> String {
     match &*dead.reason {
         "" => format!("not finished in time, {}", count(dead.deliveries.into(), "delivery").replace("ys", "ies")),
         reason => reason.into(),

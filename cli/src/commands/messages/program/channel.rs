@@ -1,10 +1,12 @@
 //! The socket between `unibusctl` and a watchdog. It carries the program's streams, and then one line of JSON for each
 //! message. The kernel closes it when `unibusctl` ends, whatever the cause.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as BlockingStream;
+use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
@@ -23,9 +25,16 @@ const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
 #[derive(Serialize, Deserialize)]
 pub enum Order {
     /// Starts the program. The command is not among the watchdog's arguments, so that `pgrep -f` finds it only once.
-    Start { name: String, arguments: Vec<String> },
+    /// The variables are for the program alone.
+    Start { name: String, arguments: Vec<String>, variables: BTreeMap<String, Vec<u8>> },
     /// The program's input is complete.
     EndInput,
+    /// Sends a signal to the program.
+    Signal { number: i32 },
+    /// Sends SIGTERM to the program and to the processes that it has started.
+    Terminate,
+    /// Kills all of them after this time, unless another such order arrives before.
+    KillAfter { time: Duration },
 }
 
 /// A message from the watchdog.
@@ -37,6 +46,8 @@ pub enum Report {
     NotStarted { reason: String },
     /// The program has ended, with this status of `wait`.
     Ended { status: i32 },
+    /// The time of [`Order::KillAfter`] is over, and the program was killed.
+    Overdue,
 }
 
 /// The standard streams of a program.

@@ -2,9 +2,11 @@
 //!
 //! Each program runs below a [`watchdog`], which kills it and everything that it has started when this process ends.
 //! [`environment`] describes the message to the program, and [`relay`] keeps the outputs of parallel programs apart.
+//! [`foreground`] runs the command of `lock` and `kv run`, which processes no message.
 
 mod channel;
 pub mod environment;
+pub mod foreground;
 pub mod relay;
 pub mod watchdog;
 
@@ -95,15 +97,11 @@ impl Program {
         };
         let stdin = pipe::Sender::from_owned_fd(stdin_writer.into())?;
 
-        let (mut channel, far_end) = Channel::open(&streams)?;
-        let watchdog = spawn_watchdog(environment, far_end)?;
-        channel.send(&Order::Start { name: name.into(), arguments: arguments.into() }).await?;
-        // macOS may discard descriptors that only a socket holds, so `streams` stays open until the answer.
-        match channel.receive().await {
-            Some(Report::Started { pid }) => Ok(Self { watchdog, channel, pid: Pid::from_raw(pid), stdin }),
-            Some(Report::NotStarted { reason }) => Err(NotStarted::Program(reason)),
-            _ => Err(io::Error::other("its watchdog process has ended early").into()),
-        }
+        let mut command = watchdog_command()?;
+        environment.apply(command.as_std_mut());
+        let order = Order::Start { name: name.into(), arguments: arguments.into(), variables: Default::default() };
+        let (watchdog, channel, pid) = launch(command, &streams, &order).await?;
+        Ok(Self { watchdog, channel, pid, stdin })
     }
 
     /// Feeds the program and waits until it ends. If the input breaks off, the program is killed before it could
@@ -145,13 +143,32 @@ impl Program {
     }
 }
 
-/// Starts this executable as a watchdog, whose environment the program inherits.
-fn spawn_watchdog(environment: &Environment, channel: OwnedFd) -> io::Result<Child> {
+/// The command that runs this executable as a watchdog, whose environment the program inherits.
+fn watchdog_command() -> io::Result<Command> {
     let mut command = Command::new(crate::os::own_executable()?);
-    command.arg0(watchdog::NAME).arg(watchdog::ARGUMENT);
-    environment.apply(command.as_std_mut());
     // The readers of this process's outputs must not wait for the watchdog.
-    command.stdin(channel).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+    command.arg0(watchdog::NAME).arg(watchdog::ARGUMENT).stdout(Stdio::null()).stderr(Stdio::null());
+    Ok(command)
+}
+
+/// Starts a watchdog, which starts the program. Returns the watchdog, the channel to it, and the id of the program.
+async fn launch(
+    mut command: Command,
+    streams: &Streams,
+    start: &Order,
+) -> Result<(Child, Channel, Option<Pid>), NotStarted> {
+    let (mut channel, far_end) = Channel::open(streams)?;
+    let watchdog = command.stdin(far_end).spawn()?;
+    // The command holds the far end, which would keep the channel open after the watchdog's death.
+    drop(command);
+
+    channel.send(start).await?;
+    // macOS may discard descriptors that only a socket holds, so `streams` stays open until the answer.
+    match channel.receive().await {
+        Some(Report::Started { pid }) => Ok((watchdog, channel, Pid::from_raw(pid))),
+        Some(Report::NotStarted { reason }) => Err(NotStarted::Program(reason)),
+        _ => Err(io::Error::other("its watchdog process has ended early").into()),
+    }
 }
 
 /// An exit status in words: `exit 3`, `signal 9`.

@@ -2,8 +2,10 @@
 //! [`Channel`] closes, it kills the program and all of the program's descendants. That also works after `kill -9`, when
 //! `unibusctl` itself can do nothing.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
@@ -14,6 +16,7 @@ use rustix::process::{
     Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, test_kill_process_group, wait,
 };
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep_until};
 
 use super::channel::{Channel, Order, Report, Streams};
 use crate::os;
@@ -43,10 +46,11 @@ async fn watch() -> io::Result<()> {
     let mut stop_signals = Signals::listen();
     let mut child_signals = signal(SignalKind::child())?;
     let (mut channel, Streams { stdin, stdin_writer, stdout, stderr }) = Channel::accept()?;
-    let Some(Order::Start { name, arguments }) = channel.receive().await else { return Ok(()) };
+    let Some(Order::Start { name, arguments, variables }) = channel.receive().await else { return Ok(()) };
 
     let mut command = Command::new(name);
     command.args(arguments).stdin(stdin).stdout(stdout).stderr(stderr);
+    command.envs(variables.into_iter().map(|(name, value)| (name, OsString::from_vec(value))));
     // Declared before the family, so that the input stays open until the family is killed.
     let mut stdin_writer = Some(stdin_writer);
     let mut family = match Family::start(command) {
@@ -57,6 +61,7 @@ async fn watch() -> io::Result<()> {
     setpgid(None, None)?;
     channel.send(&Report::Started { pid: family.program.as_raw_pid() }).await?;
 
+    let mut deadline = None;
     loop {
         if let Some(status) = family.reap() {
             // The program may have signalled just before its end. Yielding lets the runtime notice that.
@@ -72,8 +77,15 @@ async fn watch() -> io::Result<()> {
         tokio::select! {
             order = channel.receive() => match order {
                 Some(Order::EndInput) => drop(stdin_writer.take()),
+                Some(Order::Signal { number }) => family.signal_program(number),
+                Some(Order::Terminate) => family.terminate(),
+                Some(Order::KillAfter { time }) => deadline = Some(Instant::now() + time),
                 _ => return Ok(()),
             },
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                drop(family);
+                return channel.send(&Report::Overdue).await;
+            }
             _ = child_signals.recv() => {}
             () = tokio::time::sleep(GROUP_CHECK_INTERVAL), if family.reach == Reach::Group => {}
             // A program that signals its parent means `unibusctl`.
@@ -123,6 +135,25 @@ impl Family {
         };
         let program = Pid::from_child(&command.spawn()?);
         Ok(Self { program, reach, is_reaped: false, has_ended: false })
+    }
+
+    fn signal_program(&self, number: i32) {
+        if let Some(signal) = Signal::from_named_raw(number).filter(|_| !self.is_reaped) {
+            kill_process(self.program, signal).ok();
+        }
+    }
+
+    /// Sends SIGTERM to all processes within reach.
+    fn terminate(&self) {
+        match self.reach {
+            Reach::Descendants => {
+                for descendant in os::descendants() {
+                    kill_process(descendant, Signal::TERM).ok();
+                }
+            }
+            Reach::Group => drop(kill_process_group(self.program, Signal::TERM)),
+            Reach::Program => self.signal_program(Signal::TERM.as_raw()),
+        }
     }
 
     /// Collects the children that have ended. Returns the program's status of `wait` if it is among them.

@@ -5,6 +5,7 @@ use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
 use crate::again::Again;
 use crate::args::PubArgs;
+use crate::embedded::Embedded;
 
 /// The lines of a failed run that are in doubt, or not stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -109,6 +110,9 @@ impl Fates {
 
 /// Redirection of standard input in shell syntax, if it is a file.
 pub(super) fn source() -> String {
+    if Embedded::current().is_some() {
+        return " < FILE".into();
+    }
     let file = crate::os::stdin_path();
     file.map_or_else(String::new, |path| format!(" < '{}'", path.display().to_string().replace('\'', r"'\''")))
 }

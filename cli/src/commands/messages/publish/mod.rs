@@ -289,6 +289,7 @@ impl Flow {
         }
         let (sizes, at): (Vec<u64>, _) = (bodies.iter().map(|body| body.len() as u64).collect(), Instant::now());
         let messages = bodies.into_iter().map(|body| self.message(body));
+        lock(&self.tally).unanswered += sizes.len() as u64;
         let submitted = match &self.ids {
             Some(ids) => {
                 self.publisher.submit_with_ids((first..).map(|line| ids.of_line(line)).zip(messages).collect()).await
@@ -305,6 +306,7 @@ impl Flow {
                     error.outcome
                 };
                 let mut tally = lock(&self.tally);
+                tally.unanswered -= sizes.len() as u64;
                 (first..).zip(&sizes).for_each(|(line, _)| tally.fates.failed(line, error.code, outcome));
                 return Some(Ended::Bad(error.into()));
             }
@@ -358,6 +360,7 @@ async fn collect(
     while let Some(Sent { line, bytes, at, receipt }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();
+        lock(&tally).unanswered -= 1;
         // The time without an acknowledgement counts only while a message waits for one: a slow input is no outage.
         lock(&tally).note_gap(now - heard.replace(now).map_or(at, |heard: Instant| heard.max(at)));
         match answer {

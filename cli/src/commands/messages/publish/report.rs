@@ -28,6 +28,8 @@ pub(super) struct Tally {
     pub sent: Option<(u64, u32)>,
     /// Longest time without an acknowledgement while a message waited for one.
     pub longest_gap: Duration,
+    /// Messages that were handed to the publisher, and have no answer yet.
+    pub unanswered: u64,
     /// Lines that were skipped because they are too long.
     pub left_out: Vec<u64>,
     /// The state of failed messages.
@@ -139,6 +141,11 @@ impl Report {
         }
     }
 
+    /// The number of messages whose answers Ctrl-C has cut off.
+    fn in_doubt(&self) -> u64 {
+        if matches!(self.ended, Ended::Interrupted) { self.tally.unanswered } else { 0 }
+    }
+
     fn say(&self, args: &PubArgs, out: Output) -> Result<()> {
         let tally = &self.tally;
         if out.json {
@@ -150,6 +157,7 @@ impl Report {
                     "last_sequence": tally.first.map(|_| tally.last),
                     "stored": tally.stored,
                     "known": tally.known,
+                    "in_doubt": self.in_doubt(),
                     "bytes": tally.bytes,
                     "voters": tally.voters,
                     "sent": tally.sent.map(|(count, _)| count),
@@ -162,7 +170,15 @@ impl Report {
                 }),
             );
         }
-        out.talk(tally.words());
+        if tally.total() > 0 || self.in_doubt() == 0 {
+            out.talk(tally.words());
+        }
+        if let in_doubt @ 1.. = self.in_doubt() {
+            out.talk(format!(
+                "not acknowledged before the interruption, but perhaps stored: {}",
+                count(in_doubt, "message")
+            ));
+        }
         if let [first, more @ ..] = &tally.left_out[..] {
             let more =
                 if more.is_empty() { String::new() } else { format!(" and {} more", thousands(more.len() as u64)) };

@@ -31,6 +31,7 @@ fn args() -> PubArgs {
         skip_long: false,
         header: Vec::new(),
         ttl: None,
+        once: crate::args::Once { delay: None, at: None },
         rate: None,
         id: None,
         id_scope: None,

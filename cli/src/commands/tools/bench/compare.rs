@@ -21,8 +21,18 @@ const FIGURES: [(&str, bool, bool); 8] = [
     ("latency_us.p99_9", false, false),
 ];
 /// Settings that must be equal for figures to be comparable.
-const SETTINGS: [&str; 9] =
-    ["schema", "size_bytes", "publishers", "in_flight", "subscribers", "rooms", "rate_per_second", "users", "parallel"];
+const SETTINGS: [&str; 10] = [
+    "schema",
+    "size_bytes",
+    "publishers",
+    "in_flight",
+    "subscribers",
+    "rooms",
+    "rate_per_second",
+    "users",
+    "parallel",
+    "prefetch",
+];
 
 /// A figure of both runs.
 #[derive(Debug, PartialEq)]

@@ -11,17 +11,19 @@ mod publish;
 mod read;
 mod replay;
 mod report;
+mod request;
 mod rooms;
 mod seal;
+mod work;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
-use unibus_client::Client;
+use unibus_client::{Client, RoomSettings};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{NodeEndpoint, RoomPolicy};
+use unibus_proto::v1::NodeEndpoint;
 use unibus_proto::version::{VERSION, is_unoptimised};
 
 use crate::args::{BenchCommand, BenchCommon, Global};
@@ -35,6 +37,10 @@ use ends::Sender;
 use load::Plan;
 use measure::Measured;
 
+/// Publishers that fill a room, and their messages in flight.
+const FILL_PUBLISHERS: u32 = 8;
+const FILL_IN_FLIGHT: u32 = 256;
+
 /// Runs a command of `bench`.
 pub async fn run(command: &BenchCommand, global: &Global, out: Output) -> Result<()> {
     match command {
@@ -43,6 +49,8 @@ pub async fn run(command: &BenchCommand, global: &Global, out: Output) -> Result
         BenchCommand::E2e(args) => e2e::run(args, global, out).await,
         BenchCommand::Replay(args) => replay::run(args, global, out).await,
         BenchCommand::Fanout(args) => fanout::run(args, global, out).await,
+        BenchCommand::Work(args) => work::run(args, global, out).await,
+        BenchCommand::Request(args) => request::run(args, global, out).await,
         BenchCommand::Gate(args) => gate::run(args, global, out).await,
         BenchCommand::Rooms(args) => rooms::run(args, global, out).await,
         BenchCommand::Seal(args) => seal::run(args, global, out).await,
@@ -76,14 +84,16 @@ struct Rooms {
 impl Rooms {
     /// The given room, or new ones.
     async fn prepare(client: &Client, common: &BenchCommon, count: u32) -> Result<Self> {
-        let name = format!("bench.{:x}", now_ms());
         let is_encrypted = common.encrypted;
-        let filter = |text: &str| -> Result<SubjectFilter> {
-            text.parse().map_err(|error| Failure::local(format!("bench, filter {text}: {error}")))
-        };
-        if let Some(room) = &common.room {
-            return Ok(Self { filter: filter(room.as_str())?, subjects: vec![room.clone()], is_encrypted });
+        match &common.room {
+            Some(room) => Ok(Self { filter: filter(room.as_str())?, subjects: vec![room.clone()], is_encrypted }),
+            None => Self::create(client, RoomSettings::new(bench_policy()), is_encrypted, count).await,
         }
+    }
+
+    /// New rooms. They are also encrypted if the cluster's policy demands it.
+    async fn create(client: &Client, mut settings: RoomSettings, is_encrypted: bool, count: u32) -> Result<Self> {
+        let name = format!("bench.{:x}", now_ms());
         let names = match count {
             1 => vec![name.clone()],
             count => (1..=count).map(|n| format!("{name}.{n}")).collect(),
@@ -91,11 +101,9 @@ impl Rooms {
         let subjects: Vec<Subject> =
             names.iter().map(|name| name.parse().expect("words and hexadecimal digits are a subject")).collect();
         let is_encrypted = is_encrypted || must_encrypt(client, &subjects).await.during("bench")?;
+        settings.policy.encrypt = is_encrypted;
         for subject in &subjects {
-            client
-                .create_room(subject, RoomPolicy { encrypt: is_encrypted, ..bench_policy() })
-                .await
-                .during(format!("bench, create room {subject}"))?;
+            client.create_room_with(subject, settings).await.during(format!("bench, create room {subject}"))?;
         }
         let filter = filter(&if count == 1 { name } else { format!("{name}.>") })?;
         Ok(Self { subjects, filter, is_encrypted })
@@ -138,6 +146,19 @@ impl Rooms {
             more => format!("{kind}rooms {} ({})", self.filter, more.len()),
         }
     }
+}
+
+fn filter(text: &str) -> Result<SubjectFilter> {
+    text.parse().map_err(|error| Failure::local(format!("bench, filter {text}: {error}")))
+}
+
+/// Publishes `count` messages to the rooms, as fast as possible.
+async fn fill(client: &Client, rooms: &Rooms, size: usize, count: u64, out: Output) -> Result<()> {
+    let publishers = rooms.publishers(client, FILL_PUBLISHERS).await?;
+    let plan = Arc::new(Plan::new(size, FILL_IN_FLIGHT, Duration::ZERO, Duration::ZERO).count(count));
+    let (measured, was_interrupted) = drive(load::run(publishers, None, &plan), &plan, out).await?;
+    out.hint(format!("filled {}: {} messages", rooms.describe(), thousands(measured.latency.len())));
+    ended(measured.failure, false, was_interrupted)
 }
 
 /// The nodes of the cluster, by id.

@@ -10,10 +10,9 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::NodeEndpoint;
 
 use super::ends::Receiver;
-use super::load::{self, Plan};
 use super::read::{clients, names};
 use super::report::{Report, volume};
-use super::{Rooms, drive, ended, nodes};
+use super::{Rooms, ended, fill, nodes};
 use crate::args::{BenchReplayArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, bytes, thousands};
@@ -21,9 +20,6 @@ use crate::session::During;
 use crate::stop::interrupted;
 use crate::time::human;
 
-/// Publishers that fill the room, and their messages in flight.
-const PUBLISHERS: u32 = 8;
-const IN_FLIGHT: u32 = 256;
 /// Messages between two updates of the shown counter.
 const SHOWN_EACH: u64 = 1_024;
 
@@ -40,7 +36,7 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
     let client = super::connect(global, out).await?;
     let rooms = Rooms::prepare(&client, &args.common, 1).await?;
     if args.common.room.is_none() {
-        fill(&client, args, &rooms, out).await?;
+        fill(&client, &rooms, args.size, args.count, out).await?;
     }
     let nodes = places(nodes(&client).await?, global.node.first());
     let seen = Arc::new(AtomicU64::new(0));
@@ -69,14 +65,6 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
     let printed = report.print(&args.common.earlier, out);
     ended(failure, total.messages > 0, false)?;
     printed
-}
-
-async fn fill(client: &Client, args: &BenchReplayArgs, rooms: &Rooms, out: Output) -> Result<()> {
-    let publishers = rooms.publishers(client, PUBLISHERS).await?;
-    let plan = Arc::new(Plan::new(args.size, IN_FLIGHT, Duration::ZERO, Duration::ZERO).count(args.count));
-    let (measured, was_interrupted) = drive(load::run(publishers, None, &plan), &plan, out).await?;
-    out.hint(format!("filled {}: {} messages", rooms.describe(), thousands(measured.latency.len())));
-    ended(measured.failure, false, was_interrupted)
 }
 
 /// The nodes to read from: the chosen one, which may have other addresses than the cluster reports, or else all.

@@ -1,0 +1,70 @@
+//! `bench work` and `bench request`.
+
+use unibus_proto::limits::UNACKED_MAX;
+
+use super::bench::{BenchEarlier, BenchTime, body_size};
+
+/// Measures the rate at which a worker takes and acknowledges jobs
+///
+/// The benchmark fills a new work queue, and then runs one worker whose handler does nothing. Only the worker is timed.
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    before_help = "Examples:
+  unibusctl bench work --count 100000 --size 1024
+  unibusctl bench work --prefetch 0 --count 2000 --encrypted --json",
+    after_help = "Next: unibusctl bench request"
+)]
+pub struct BenchWorkArgs {
+    /// Number of jobs
+    #[arg(long, value_name = "MESSAGES", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub count: u64,
+
+    /// Number of jobs that the worker fetches ahead and acknowledges together; with 0, it takes one at a time
+    #[arg(long, value_name = "MESSAGES", default_value_t = 512, value_parser = clap::value_parser!(u32).range(..i64::from(UNACKED_MAX)))]
+    pub prefetch: u32,
+
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub common: BenchOwnRoom,
+}
+
+/// Measures the time from a request to its reply
+///
+/// A service in this program returns each request unchanged, in a new ephemeral room. The service and the requester
+/// have connections of their own.
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    before_help = "Examples:
+  unibusctl bench request --size 1024
+  unibusctl bench request --in-flight 16 --encrypted --json",
+    after_help = "Next: unibusctl bench work"
+)]
+pub struct BenchRequestArgs {
+    /// Number of requests that wait for their replies at the same time
+    #[arg(long, value_name = "REQUESTS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub in_flight: u32,
+
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub time: BenchTime,
+
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub common: BenchOwnRoom,
+}
+
+/// Options of the benchmarks that always create their room.
+#[derive(Clone, Debug, clap::Args)]
+pub struct BenchOwnRoom {
+    /// Size of each message body in bytes
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
+    pub size: usize,
+
+    /// Measure an encrypted room. This is the default where the cluster's policy forbids plaintext rooms
+    #[arg(long)]
+    pub encrypted: bool,
+
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub earlier: BenchEarlier,
+}

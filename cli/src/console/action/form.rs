@@ -1,0 +1,194 @@
+//! Renders an action as a button that leads to its form, or as the form itself.
+
+use maud::{Markup, html};
+
+use super::field::{Control, Field};
+use super::values::{FIXED, Values};
+use super::{Action, Effect};
+use crate::console::page::Page;
+use crate::console::ui;
+use crate::embedded::Question;
+use crate::random::random_word;
+
+/// The field with the token that proves where a form has come from.
+pub const TOKEN: &str = "_token";
+/// The field with the id of a rendered form, which makes a second submission harmless.
+pub const ID: &str = "_id";
+/// The field with the page to return to.
+pub const BACK: &str = "_back";
+/// The field with the name that confirms a destructive action.
+pub const TYPED: &str = "_typed";
+
+/// The fixed value with the subject, the id and the history of the room on whose page the form was offered.
+pub const ROOM: &str = "_room";
+
+/// An action with the values that a page gives it.
+pub struct Form<'a> {
+    pub(super) action: &'static Action,
+    pub(super) page: &'a Page,
+    pub(super) values: Values,
+    pub(super) back: String,
+}
+
+impl Action {
+    /// Offers the action on a page.
+    pub fn on<'a>(&'static self, page: &'a Page) -> Form<'a> {
+        let form = Form { action: self, page, values: Values::default(), back: page.url() };
+        match (page.subject(), page.room) {
+            (Ok(subject), Some((id, history))) => form.with(ROOM, format!("{subject} {id} {history}")),
+            _ => form,
+        }
+    }
+
+    /// The option of the console that forbids the action.
+    pub(super) fn forbidden_by(&self, page: &Page) -> Option<&'static str> {
+        if page.console.is_read_only && self.effect != Effect::Reads {
+            return Some("--read-only");
+        }
+        (page.console.hides_bodies && self.shows_bodies).then_some("--no-bodies")
+    }
+}
+
+impl Form<'_> {
+    /// Fixes the value of a field. With an empty value, the field is left out of the form and the command.
+    pub fn with(self, name: &str, value: impl ToString) -> Self {
+        self.suggest(&format!("{FIXED}{name}"), value)
+    }
+
+    /// Fills in a value that the user may edit. Any value that is not empty ticks a checkbox.
+    pub fn suggest(mut self, name: &str, value: impl ToString) -> Self {
+        self.values.texts.insert(name.into(), value.to_string());
+        self
+    }
+
+    /// Sets the page to show afterwards, in place of the current one.
+    pub fn back_to(self, back: String) -> Self {
+        Self { back, ..self }
+    }
+
+    /// The main button of a page, with the action's label. The values are part of its link, so they must be neither
+    /// large nor secret.
+    pub fn primary(&self) -> Markup {
+        self.link(self.action.label, "button primary")
+    }
+
+    /// A button that leads to the form.
+    pub fn button(&self, text: &str) -> Markup {
+        self.link(text, if self.action.effect == Effect::Destroys { "button danger" } else { "button" })
+    }
+
+    fn link(&self, text: &str, class: &str) -> Markup {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        let query = query.extend_pairs(&self.values.texts).append_pair(BACK, &self.back).finish();
+        html! { a class=(class) data-dialog href={ (self.path()) "?" (query) } { (text) } }
+    }
+
+    fn path(&self) -> String {
+        format!("do/{}", self.action.name)
+    }
+
+    /// The form itself, to be placed on a page outside of its live parts.
+    pub fn inline(&self) -> Markup {
+        self.render(None, false)
+    }
+
+    /// The form on a page of its own, with a way back. With a question, it asks for confirmation instead of values.
+    pub(super) fn render(&self, question: Option<&Question>, can_cancel: bool) -> Markup {
+        let action = self.action;
+        let id = random_word();
+        let forbidden_by = action.forbidden_by(self.page);
+        let has_file = action.fields.iter().any(|field| field.control == Control::File);
+        let is_edited = |field: &&Field| question.is_none() && self.values.fixed(field.name).is_none();
+        let (advanced, usual): (Vec<&Field>, _) =
+            action.fields.iter().filter(is_edited).partition(|field| field.is_advanced);
+        let hidden = self.values.texts.iter().filter(|(name, _)| question.is_some() || name.starts_with(FIXED));
+        let has_advanced_value = advanced.iter().any(|field| !self.values.get(field.name).is_empty());
+
+        html! {
+            form.action method="post" action=(self.path()) enctype=[has_file.then_some("multipart/form-data")]
+                data-preview={ (self.path()) "/command" }
+            {
+                input type="hidden" name=(TOKEN) value=(self.page.console.guard.form_token());
+                input type="hidden" name=(ID) value=(id);
+                input type="hidden" name=(BACK) value=(self.back);
+                @for (name, value) in hidden { input type="hidden" name=(name) value=(value); }
+
+                @for field in usual { (self.input(field, &id)) }
+                @if !advanced.is_empty() {
+                    details open[has_advanced_value] {
+                        summary { "More options" }
+                        @for field in advanced { (self.input(field, &id)) }
+                    }
+                }
+                @if let Some(question) = question {
+                    (ui::notice(ui::Tone::Warning, html! { p.said { (ui::lines(&sentence(&question.consequence))) } }))
+                    div.field {
+                        label for=(id) { "Type " code { (ui::text(&question.name)) } " to confirm" }
+                        input type="text" id=(id) name=(TYPED) required autofocus autocomplete="off" spellcheck="false";
+                    }
+                }
+
+                p.preview { (ui::command(&self.command_line())) }
+                div.buttons {
+                    @if let Some(option) = forbidden_by {
+                        span.muted { "The console was started with " code { (option) } ". Run the command instead." }
+                    } @else {
+                        button.button.(if action.effect == Effect::Destroys { "destroy" } else { "primary" }) {
+                            (action.label)
+                        }
+                    }
+                    @if can_cancel { a.button data-cancel href=(self.back) { "Cancel" } }
+                }
+            }
+        }
+    }
+
+    /// The command in shell syntax, with placeholders for missing values.
+    pub(super) fn command_line(&self) -> String {
+        self.values.command(self.action, true).line(&self.page.console.global)
+    }
+
+    fn input(&self, field: &Field, form_id: &str) -> Markup {
+        let Field { name, label, help, example, control, is_required, .. } = *field;
+        let id = format!("{form_id}-{name}");
+        let help_id = (!help.is_empty()).then(|| format!("{id}-help"));
+        let example = (!example.is_empty()).then_some(example);
+        let value = self.values.typed(name);
+        html! {
+            div.field.check[control == Control::Checkbox] {
+                @if control != Control::Checkbox { label for=(id) { (label) } }
+                @match control {
+                    Control::Line => {
+                        input type="text" id=(id) name=(name) value=(value) placeholder=[example] required[is_required]
+                            aria-describedby=[&help_id] autocomplete="off" autocapitalize="none" spellcheck="false";
+                    }
+                    Control::Checkbox => {
+                        input type="checkbox" id=(id) name=(name) checked[!value.is_empty()]
+                            aria-describedby=[&help_id];
+                        label for=(id) { (label) }
+                    }
+                    Control::Choice(choices) => {
+                        select id=(id) name=(name) aria-describedby=[&help_id] {
+                            @if !is_required { option value="" { (example.unwrap_or("default")) } }
+                            @for choice in choices { option selected[*choice == value] { (choice) } }
+                        }
+                    }
+                    Control::Lines | Control::Text => {
+                        // Browsers drop one line feed at the beginning of a text area.
+                        textarea id=(id) name=(name) rows=(if control == Control::Text { 4 } else { 2 })
+                            placeholder=[example] required[is_required] aria-describedby=[&help_id]
+                            autocomplete="off" spellcheck="false"
+                        { "\n" (value) }
+                    }
+                    Control::File => { input type="file" id=(id) name=(name) required aria-describedby=[&help_id]; }
+                }
+                @if let Some(help_id) = &help_id { p.help id=(help_id) { (help) } }
+            }
+        }
+    }
+}
+
+/// The words of a command's prompt as a sentence.
+fn sentence(words: &str) -> String {
+    format!("If you continue: {}.", words.trim_end_matches('.'))
+}

@@ -1,0 +1,93 @@
+//! Actions: each is a command of `unibusctl` with a form. The console runs the very words that it shows.
+//!
+//! - [`field`] describes the inputs, and [`values`] turns what was entered into the command;
+//! - [`form`] renders buttons and forms, [`submit`] receives them.
+
+mod field;
+mod form;
+mod submit;
+mod values;
+
+pub use field::Field;
+pub use form::Form;
+pub use submit::routes;
+pub use values::Values;
+
+use futures::future::BoxFuture;
+use unibus_proto::v1::Room;
+
+use super::page::Page;
+use crate::embedded::Question;
+use crate::exit::{Failure, Result};
+
+/// The option that limits a command to the changes of its dry run.
+pub const PLAN: Field = Field::option("plan", "Plan");
+
+/// A comparison of a form's fixed values with the cluster.
+type Verify = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
+
+/// A command that pages offer.
+pub struct Action {
+    /// The name in URLs, such as `room-create`.
+    pub name: &'static str,
+    /// The heading of the form, and the text of its button.
+    pub label: &'static str,
+    /// One or two sentences about the effect.
+    pub help: &'static str,
+    /// The words that the command begins with. Options with fixed values may be among them.
+    pub words: &'static [&'static str],
+    /// The inputs; arguments are passed in this order.
+    pub fields: &'static [Field],
+    /// The kind of effect.
+    pub effect: Effect,
+    /// Replaces a value whose meaning changes with time, so that a confirmation covers only what its preview did.
+    pub pin: Option<fn(&mut Values, &Room)>,
+    /// Refuses values that the command would accept, but would not carry out as the form says.
+    pub check: Option<fn(&Values) -> Result<()>>,
+    /// Refuses the form if its object is no longer the one that the page has shown.
+    pub verify: Option<Verify>,
+    /// Asks for confirmation on behalf of a destructive command that does not ask by itself.
+    pub confirm: Option<fn(&Values) -> Question>,
+    /// The output of the command with `--dry-run` stands above the question of `confirm`, and sets the field [`PLAN`].
+    pub has_dry_run: bool,
+    /// The page to show afterwards, if it is not the one that has offered the action.
+    pub next: Option<fn(&Values) -> String>,
+    /// The output has bodies, values or secrets, so the action is refused with `--no-bodies`.
+    pub shows_bodies: bool,
+}
+
+/// The kind of effect that an action has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// None, so the action also works with `--read-only`.
+    Reads,
+    /// A change.
+    Changes,
+    /// A change that cannot be undone.
+    Destroys,
+}
+
+impl Action {
+    /// The defaults, for `..Action::DEFAULT`.
+    pub const DEFAULT: Self = Self {
+        name: "",
+        label: "",
+        help: "",
+        words: &[],
+        fields: &[],
+        effect: Effect::Changes,
+        pin: None,
+        check: None,
+        verify: None,
+        confirm: None,
+        has_dry_run: false,
+        next: None,
+        shows_bodies: false,
+    };
+}
+
+/// The refusal of a form whose object has changed in this way.
+pub fn outdated(change: &str) -> Failure {
+    Failure::named("CONDITION_FAILED", format!("{change} since this page was loaded; nothing was changed"))
+        .remedy("go back, and load the page again")
+}

@@ -1,0 +1,261 @@
+//! Receives the forms of actions, and runs their commands.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use futures::stream;
+use maud::{Markup, html};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
+
+use super::form::{BACK, Form, ID, ROOM, TOKEN, TYPED};
+use super::values::Values;
+use super::{Action, PLAN, outdated};
+use crate::console::command::Command;
+use crate::console::page::{DONE, Page, View};
+use crate::console::route::{self, Routes};
+use crate::console::ui::{self, Tone};
+use crate::console::{guard, layout};
+use crate::embedded::Question;
+use crate::exit::{Failure, Result};
+use crate::output::bytes;
+use crate::session::During;
+
+/// Maximum size of an uploaded file. It is held in memory, so that no plaintext reaches the disk.
+const FILE_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of a form: a file, and room for the other fields.
+const FORM_BYTES_MAX: usize = FILE_BYTES_MAX + (64 << 10);
+
+type Actions = Arc<[&'static Action]>;
+
+/// The routes of these actions.
+pub fn routes(actions: Actions) -> Routes {
+    Routes::new()
+        .route("/do/{action}", get(show).post(submit))
+        .route("/do/{action}/command", post(preview))
+        .layer(Extension(actions))
+}
+
+/// Shows the form of an action, with the values of the link.
+async fn show(Extension(actions): Extension<Actions>, page: Page) -> Response {
+    let texts = page.pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    match Submission::new(&actions, &page, Values { texts, file: None }) {
+        Ok(Submission { form, .. }) => respond(&form, StatusCode::OK, html! {}, form.question_without_input().as_ref()),
+        Err(failure) => route::failed(&page, &failure),
+    }
+}
+
+/// Answers with the command for the values that were entered so far.
+async fn preview(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
+    match read(request).await.and_then(|values| Submission::new(&actions, &page, values)) {
+        Ok(submission) => submission.form.command_line().into_response(),
+        Err(failure) => route::failed(&page, &failure),
+    }
+}
+
+async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
+    let submission = read(request).await.and_then(|values| Submission::new(&actions, &page, values));
+    let Submission { mut form, token, id, typed } = match submission {
+        Ok(submission) => submission,
+        Err(failure) => return route::failed(&page, &failure),
+    };
+    let console = &page.console;
+    if !console.guard.is_form_token(&token) || id.is_empty() {
+        return guard::refuse("This form does not belong to this console. Load its page again.");
+    }
+    if form.action.forbidden_by(&page).is_some() {
+        return respond(&form, StatusCode::FORBIDDEN, html! {}, None);
+    }
+    match room_of(&form).await {
+        Ok(Some(room)) => form.action.pin.into_iter().for_each(|pin| pin(&mut form.values, &room)),
+        Ok(None) => {}
+        Err(failure) => return respond(&form, route::status_of(&failure), ui::failure(&failure), None),
+    }
+    if let Some(Err(failure)) = form.action.check.map(|check| check(&form.values)) {
+        return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
+    }
+    let has_typed = typed.is_some();
+    let command = Command { typed, ..form.values.command(form.action, false) };
+    let key = key(&id, &command);
+    // The second click of a double click finds the change that the first one has made.
+    if let Some(verify) = form.action.verify
+        && let Err(failure) = verify(&page, &form.values).await
+        && !console.submissions.has_run(&key)
+    {
+        return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
+    }
+    let question = form.action.confirm.map(|ask| ask(&form.values));
+    if let Some(question) = question.filter(|question| command.typed.as_deref().map(str::trim) != Some(&question.name))
+    {
+        if form.action.has_dry_run {
+            return ask_after_dry_run(form, &question, has_typed).await;
+        }
+        return ask(&form, &question, has_typed);
+    }
+
+    let start = || command.start(page.client(), &console.global);
+    let Some(outcome) = console.submissions.once(&key, start).await else {
+        let failure = Failure::local("this form was submitted earlier, and was not run again");
+        return route::failed(&page, &failure.remedy("to repeat the action, load its page again"));
+    };
+    match (&outcome.ended, outcome.question()) {
+        (_, Some(question)) => ask(&form, question, has_typed),
+        (Err(failure), None) if outcome.had_no_effect() => {
+            respond(&form, route::status_of(failure), layout::result(&outcome), None)
+        }
+        // After a failure that may have had an effect, the user must look before submitting a new form.
+        (ended, None) => {
+            let next = form.action.next.filter(|_| ended.is_ok()).map_or(form.back, |next| next(&form.values));
+            let separator = if next.contains('?') { '&' } else { '?' };
+            Redirect::to(&format!("{}/{next}{separator}{DONE}={key}", console.guard.root())).into_response()
+        }
+    }
+}
+
+/// The room on whose page a form was offered. Fails if another room has its subject now, or after a restore.
+async fn room_of(form: &Form<'_>) -> Result<Option<Room>> {
+    let [subject, id, history] = form.values.get(ROOM).split(' ').collect::<Vec<_>>()[..] else { return Ok(None) };
+    let subject: Subject = subject.parse().map_err(|why| Failure::usage(format!("the form's room: {why}")))?;
+    let room = match form.page.client().room(&subject).await {
+        // The command says so itself, unless this is a second click on the form that has removed the room.
+        Err(error) if error.code == ErrorCode::RoomNotFound => return Ok(None),
+        found => found.during(format!("room {subject}"))?,
+    };
+    if room.history.to_string() != history {
+        return Err(outdated("the cluster was restored"));
+    }
+    if RoomId::from_bytes(&room.room_id).is_ok_and(|found| found.to_string() == id) {
+        return Ok(Some(room));
+    }
+    let message =
+        format!("room {subject} was removed and created again since this page was loaded; nothing was changed");
+    Err(Failure::of_code(ErrorCode::RoomClosed, message).remedy("load the room's page again, and look at the new room"))
+}
+
+/// A form as it has arrived.
+struct Submission<'a> {
+    form: Form<'a>,
+    token: String,
+    id: String,
+    typed: Option<String>,
+}
+
+impl<'a> Submission<'a> {
+    fn new(actions: &Actions, page: &'a Page, mut values: Values) -> Result<Self> {
+        let name: String = page.parameter("action")?;
+        let action = actions.iter().find(|action| action.name == name);
+        let action =
+            action.ok_or_else(|| Failure::named("NOT_FOUND", format!("the console has no action {name:?}")))?;
+        let [token, id, typed, back] = [TOKEN, ID, TYPED, BACK].map(|name| values.texts.remove(name));
+        let back = back.filter(|back| is_own_page(back)).unwrap_or_else(|| "overview".into());
+        let form = Form { action, page, values, back };
+        Ok(Self { form, token: token.unwrap_or_default(), id: id.unwrap_or_default(), typed })
+    }
+}
+
+impl Form<'_> {
+    /// The action's own question, if there is nothing to enter before it.
+    fn question_without_input(&self) -> Option<Question> {
+        let is_complete = self.action.fields.iter().all(|field| self.values.fixed(field.name).is_some());
+        self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
+    }
+}
+
+/// Returns whether a link leads to a page below the console's root.
+fn is_own_page(link: &str) -> bool {
+    let first_segment = link.split(['/', '?']).next().unwrap_or_default();
+    !first_segment.is_empty()
+        && first_segment.bytes().all(|byte| byte.is_ascii_lowercase())
+        && link.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#')
+}
+
+/// Identifies a submission. A form that is submitted again with other values is a new one.
+fn key(id: &str, command: &Command) -> String {
+    let input = command.input.as_deref().map(sha256);
+    hex::encode(&sha256(format!("{:?}", (id, &command.words, input, &command.typed)).as_bytes())[..16])
+}
+
+fn ask(form: &Form<'_>, question: &Question, has_typed: bool) -> Response {
+    respond(form, StatusCode::OK, mistake(has_typed), Some(question))
+}
+
+/// Shows what the command would do, and asks for confirmation unless the command refuses its input.
+async fn ask_after_dry_run(form: Form<'_>, question: &Question, has_typed: bool) -> Response {
+    let mut form = form.with(PLAN.name, "");
+    let mut command = form.values.command(form.action, false);
+    command.words.insert(form.action.words.len(), "--dry-run".into());
+    let outcome = command.start(form.page.client(), &form.page.console.global).await;
+    if let Err(failure) = &outcome.ended {
+        return respond(&form, route::status_of(failure), layout::result(&outcome), None);
+    }
+    form.values.keep_file_as_text(form.action);
+    let form = form.with(PLAN.name, outcome.transcript.plan.as_deref().unwrap_or_default());
+    respond(&form, StatusCode::OK, html! { (mistake(has_typed)) (layout::dry_run(&outcome)) }, Some(question))
+}
+
+fn mistake(has_typed: bool) -> Markup {
+    html! { @if has_typed { (ui::notice(Tone::Bad, html! { p { "The name does not match. Nothing was changed." } })) } }
+}
+
+fn respond(form: &Form<'_>, status: StatusCode, above: Markup, question: Option<&Question>) -> Response {
+    let body = html! {
+        div #action.card.narrow {
+            (above)
+            p.muted { (form.action.help) }
+            (form.render(question, true))
+        }
+    };
+    layout::respond(form.page, status, View::new(form.action.label, body).below("Back", &form.back))
+}
+
+/// Reads a form in either of the encodings of HTML.
+async fn read(request: Request) -> Result<Values> {
+    let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let boundary = content_type.and_then(|content_type| multer::parse_boundary(content_type).ok());
+    let too_large = || {
+        Failure::usage(format!("the form exceeds the {} limit, or has not arrived whole", bytes(FILE_BYTES_MAX as u64)))
+            .remedy("store a larger file with: unibusctl blob put SUBJECT FILE")
+    };
+    let body = to_bytes(request.into_body(), FORM_BYTES_MAX).await.map_err(|_| too_large())?;
+    let Some(boundary) = boundary else {
+        return Ok(Values { texts: form_urlencoded::parse(&body).into_owned().collect(), file: None });
+    };
+
+    let malformed = |error| Failure::usage(format!("the form is malformed: {error}")).remedy("load its page again");
+    let mut parts = multer::Multipart::new(stream::iter([Ok::<_, std::io::Error>(body)]), boundary);
+    let mut values = Values::default();
+    while let Some(part) = parts.next_field().await.map_err(malformed)? {
+        let name = part.name().unwrap_or_default().to_owned();
+        let file_name = part.file_name().map(str::to_owned);
+        let content = part.bytes().await.map_err(malformed)?;
+        match file_name {
+            Some(file_name) if file_name.is_empty() => {
+                return Err(Failure::usage("no file was chosen").remedy("go back and choose a file"));
+            }
+            Some(_) if content.len() > FILE_BYTES_MAX => return Err(too_large()),
+            Some(file_name) => values.file = Some((file_name, content)),
+            None => drop(values.texts.insert(name, String::from_utf8_lossy(&content).into_owned())),
+        }
+    }
+    Ok(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_the_console_are_returned_to() {
+        assert!(["rooms", "rooms/a.b/key?name=%2F"].into_iter().all(is_own_page));
+        let others = ["", "//example.org", "https://example.org", "javascript:x", "../x", "rooms\r\nx: y"];
+        assert!(!others.into_iter().any(is_own_page));
+    }
+}

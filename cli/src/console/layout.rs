@@ -1,0 +1,206 @@
+//! The frame around every page: navigation, the cluster's health, the heading and the result of the last action.
+
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+
+use super::command::{Command, Outcome};
+use super::monitor::Health;
+use super::page::{DONE, Page, View};
+use super::ui::{self, Tone};
+
+/// An entry of the navigation.
+struct Section {
+    text: &'static str,
+    /// The first path segments of its pages; the entry links to the first one.
+    paths: &'static [&'static str],
+    /// Its icon, as an SVG path in a square of 20 units.
+    icon: &'static str,
+}
+
+const SECTIONS: [Section; 8] = [
+    Section { text: "Overview", paths: &["overview"], icon: "M2 11h4l2.5-7 3.5 12 2-5h4" },
+    Section { text: "Nodes", paths: &["nodes"], icon: "M3 3.5h14v5H3zM3 11.5h14v5H3zM6 6h.5M6 14h.5" },
+    Section { text: "Rooms", paths: &["rooms", "organization"], icon: "M3 4h14v10H9l-4 3v-3H3z" },
+    Section { text: "Consumers", paths: &["consumers"], icon: "M3 11l2-7h10l2 7v5H3zM3 11h4l1 2h4l1-2h4" },
+    Section { text: "Keys and locks", paths: &["state"], icon: "M4 9h12v8H4zM7 9V6a3 3 0 0 1 6 0v3M10 12v2" },
+    Section { text: "Agents", paths: &["agents"], icon: "M4 7h12v9H4zM10 7V3M7.5 11v1M12.5 11v1M2 10v3M18 10v3" },
+    Section {
+        text: "People",
+        paths: &["people", "invitations", "rights"],
+        icon: "M10 3a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM4 17c0-3 2.5-5 6-5s6 2 6 5",
+    },
+    Section { text: "Audit log", paths: &["audit"], icon: "M5 2.5h10v15H5zM8 6.5h4M8 10h4M8 13.5h2" },
+];
+
+/// Answers with a whole page.
+pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
+    let health = page.console.monitor.health();
+    let outcome = page.query(DONE).and_then(|key| page.console.submissions.outcome(key));
+    let command = Command { words: view.command.clone(), ..Command::default() };
+    let refresh = if view.is_live { view.live_url.clone().unwrap_or_else(|| page.url()) } else { "health".into() };
+    let document = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (view.title) " · unibus" }
+                base href={ (page.console.guard.root()) "/" };
+                link rel="icon" href="assets/icon.svg";
+                link rel="stylesheet" href="assets/console.css";
+                script type="module" src="assets/console.js" {}
+                script type="module" src="assets/messages.js" {}
+            }
+            body data-refresh=(refresh) {
+                a.skip href={ (page.url()) "#content" } { "Skip to the content" }
+                (sidebar(page, &health))
+                main #content tabindex="-1" {
+                    (problems(&health))
+                    (heading(page, &view))
+                    @if let Some(outcome) = outcome { (result(&outcome)) }
+                    (view.body)
+                    @if !command.words.is_empty() {
+                        p.terminal { "In a terminal: " (ui::command(&command.line(&page.console.global))) }
+                    }
+                }
+            }
+        }
+    };
+    (status, Html(document.into_string())).into_response()
+}
+
+/// The parts of the frame that change while a page is open.
+pub fn live_parts(page: &Page) -> Markup {
+    let health = page.console.monitor.health();
+    html! { (indicator(&health)) (problems(&health)) }
+}
+
+fn sidebar(page: &Page, health: &Health) -> Markup {
+    let current = page.path.split('/').next().unwrap_or_default();
+    let console = &page.console;
+    html! {
+        header.sidebar {
+            a.brand href="overview" { img src="assets/icon.svg" alt="" width="26" height="26"; "unibus" }
+            nav aria-label="Sections" {
+                @for section in &SECTIONS {
+                    a href=(section.paths[0]) aria-current=[section.paths.contains(&current).then_some("true")] {
+                        svg viewBox="0 0 20 20" aria-hidden="true" { path d=(section.icon) {} }
+                        (section.text)
+                    }
+                }
+            }
+            div.session {
+                (indicator(health))
+                p {
+                    "Signed in as " strong { (page.client().identity().handle) }
+                    @if let Some(profile) = &console.global.profile { ", profile " (profile) }
+                }
+                @if console.is_read_only { (ui::badge(Tone::Neutral, "read-only")) " " }
+                @if console.hides_bodies { (ui::badge(Tone::Neutral, "bodies hidden")) }
+            }
+        }
+    }
+}
+
+fn indicator(health: &Health) -> Markup {
+    let (tone, words) = health.verdict();
+    html! { p #health data-live { a href="nodes" { (ui::badge(tone, &words)) } } }
+}
+
+fn problems(health: &Health) -> Markup {
+    let (tone, words) = health.verdict();
+    html! {
+        div #problems data-live {
+            @if let Some(failure) = &health.failure {
+                (ui::failure(failure))
+                @if let Some(status) = &health.status {
+                    p.muted { "The figures of the cluster are from " (ui::ago(status.at_ms)) "." }
+                }
+            } @else if let Some(status) = health.status.as_ref().filter(|_| tone != Tone::Good) {
+                (ui::notice(tone, html! {
+                    p { strong { (words) } }
+                    ul {
+                        @for node in status.value.nodes.iter().filter(|node| !node.reachable) {
+                            li {
+                                "Node " strong { (ui::text(&node.name)) } " at " (ui::text(&node.client_address))
+                                " does not answer. Start " code { "unibus-node" } " on that host."
+                                @if !health.is_down() {
+                                    " If the host is lost for good, "
+                                    a href="nodes" { "replace the node" } "."
+                                }
+                            }
+                        }
+                        @for problem in status.value.problems.iter().take(PROBLEMS_MAX) { li { (ui::text(problem)) } }
+                    }
+                    @if health.is_down() {
+                        p {
+                            "Messages are refused until a majority of the nodes is back. If their disks are lost for \
+                             good, restore a backup: " (ui::command("unibus-node restore --help"))
+                        }
+                    }
+                }))
+            }
+        }
+    }
+}
+
+/// Number of problems above every page; the page of the nodes has all of them.
+const PROBLEMS_MAX: usize = 3;
+
+fn heading(page: &Page, view: &View) -> Markup {
+    // The tab `keys` is also current on the page `key`.
+    let is_current = |link: &str| page.path.starts_with(link) || link.strip_suffix('s') == Some(&page.path);
+    html! {
+        div.heading {
+            div {
+                @if !view.trail.is_empty() {
+                    nav.trail aria-label="Breadcrumbs" {
+                        @for (text, link) in &view.trail { a href=(link) { (ui::text(text)) } }
+                    }
+                }
+                h1 { (ui::text(&view.title)) }
+                @if let Some(summary) = &view.summary { p.summary { (summary) } }
+            }
+            @if let Some(actions) = &view.actions { div.buttons { (actions) } }
+        }
+        @if !view.tabs.is_empty() {
+            nav.tabs aria-label="Tabs" {
+                @for (text, link) in &view.tabs {
+                    a href=(link) aria-current=[is_current(link).then_some("true")] { (text) }
+                }
+            }
+        }
+    }
+}
+
+/// The command of the last action with its output.
+pub fn result(outcome: &Outcome) -> Markup {
+    output(outcome, Tone::Good, "Done")
+}
+
+/// Like [`result`], for a command that has only shown what it would do.
+pub fn dry_run(outcome: &Outcome) -> Markup {
+    output(outcome, Tone::Neutral, "Dry run")
+}
+
+fn output(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {
+    let Outcome { line, transcript, ended } = outcome;
+    let (tone, verdict) = match ended {
+        Ok(0) => (tone_of_success, success.to_owned()),
+        Ok(code) => (Tone::Warning, format!("Ended with exit code {code}")),
+        Err(_) => (Tone::Neutral, "Output".to_owned()),
+    };
+    html! {
+        div #result role="status" {
+            @if let Err(failure) = ended { (ui::failure(failure)) }
+            @if ended.is_ok() || !transcript.data.is_empty() || !transcript.messages.is_empty() {
+                (ui::notice(tone, html! {
+                    p { strong { (verdict) } " " (ui::command(line)) }
+                    @if !transcript.data.is_empty() { pre { (ui::lines(&transcript.data.join("\n"))) } }
+                    @for message in &transcript.messages { p.said { (ui::lines(message)) } }
+                }))
+            }
+        }
+    }
+}

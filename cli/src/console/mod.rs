@@ -1,0 +1,93 @@
+//! The console: web pages on loopback, with the device of the user's profile. Keys stay in this process.
+//!
+//! - [`guard`] admits requests, [`assets`] has the stylesheet and the scripts;
+//! - [`monitor`] observes the cluster in the background, and [`history`] keeps the figures for [`chart`];
+//! - [`page`] is a request for a page, [`layout`] the frame around it, and [`ui`] has the parts that pages share;
+//! - [`action`] turns forms into commands and runs them, [`pages`] has the pages and their actions.
+
+mod action;
+mod assets;
+mod chart;
+mod command;
+mod guard;
+mod history;
+mod layout;
+mod monitor;
+mod page;
+mod pages;
+mod route;
+mod state;
+mod ui;
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::{Router, middleware};
+use tokio::net::TcpListener;
+
+use crate::args::{ConsoleArgs, Global};
+use crate::exit::{Failure, Result};
+use crate::http::{self, Site};
+use crate::output::Output;
+use crate::session::bus;
+use crate::stop::Stop;
+use crate::waits::Waits;
+use guard::Guard;
+use state::Console;
+
+/// A browser opens six connections to a host, so this is enough for twenty browsers.
+const CONNECTIONS_MAX: usize = 128;
+/// Maximum time that a request to the cluster may take, so that a page soon says what is wrong.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves until the program should end.
+pub async fn serve(args: &ConsoleArgs, global: &Global, out: Output) -> Result<()> {
+    let global = Global { timeout: global.timeout.min(REQUEST_TIMEOUT), ..global.clone() };
+    let (client, _waits) = Waits::open(&global, out)?;
+    let failed = |error| {
+        Failure::local(format!("console: listen on 127.0.0.1:{}: {error}", args.port))
+            .remedy("choose another port with --port, or leave the option out to get a free one")
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(failed)?;
+    let port = listener.local_addr().map_err(failed)?.port();
+
+    let console = Arc::new(Console {
+        bus: bus(client)?,
+        guard: Arc::new(Guard::new(port, out)),
+        monitor: monitor::Monitor::default(),
+        submissions: command::Submissions::default(),
+        is_read_only: args.read_only,
+        hides_bodies: args.no_bodies,
+        stop: Stop::listen(),
+        global,
+    });
+    console.guard.print_link()?;
+    out.hint("open this link in a browser; it works once. Ctrl-C stops the console");
+
+    let routes = pages::routes().merge(action::routes(pages::actions())).merge(assets::routes());
+    let router = Router::new()
+        .nest(&console.guard.root(), routes)
+        .fallback(route::missing)
+        .layer(middleware::from_fn_with_state(console.guard.clone(), guard::admit))
+        .with_state(console.clone());
+    tokio::select! {
+        () = http::serve(console.clone(), router, listener) => {}
+        () = console.monitor.observe(console.bus.client()) => {}
+    }
+    console.global.followed.record();
+    Ok(())
+}
+
+impl Site for Console {
+    const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\n\
+                        content-type: text/plain\r\n\r\nAll connections of the console are taken. Close some tabs.\n";
+
+    fn stop(&self) -> &Stop {
+        &self.stop
+    }
+
+    fn connections_max(&self) -> usize {
+        CONNECTIONS_MAX
+    }
+}

@@ -1,0 +1,196 @@
+//! Observes the cluster in the background, so that any number of tabs cost the nodes the same, and so that pages have
+//! something to say when the cluster does not answer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use unibus_client::Client;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::v1::{GetStatusResponse, NodeInfo, NodeState, NodeStatus};
+
+use super::history::Series;
+use super::ui::Tone;
+use crate::args::TopOrder;
+use crate::commands::cluster::status::{has_quorum, is_healthy};
+use crate::commands::cluster::top::{Frame, Sample, rate, waiting};
+use crate::exit::{Exit, Failure};
+use crate::session::During;
+use crate::time::now_ms;
+
+/// Pause between two observations.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Listing rooms and consumers takes at most one part in so many of the time, however many there are.
+const ACTIVITY_DUTY: u32 = 10;
+/// Time after which the nodes count as silent. It covers the search for a node that answers.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A value with the time of its observation.
+pub struct Observed<T> {
+    /// Milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The value.
+    pub value: T,
+}
+
+/// The latest knowledge of the cluster's health.
+#[derive(Clone, Default)]
+pub struct Health {
+    /// The last status that a node has given.
+    pub status: Option<Arc<Observed<GetStatusResponse>>>,
+    /// The reason why the last request for the status has failed.
+    pub failure: Option<Failure>,
+}
+
+impl Health {
+    /// Returns whether requests that need a majority of the nodes cannot succeed.
+    pub fn is_down(&self) -> bool {
+        match (&self.failure, &self.status) {
+            (Some(failure), _) => failure.exit != Exit::Denied,
+            (None, status) => status.as_ref().is_some_and(|status| !has_quorum(&status.value)),
+        }
+    }
+
+    /// The health in a few words.
+    pub fn verdict(&self) -> (Tone, String) {
+        let status = match (&self.failure, &self.status) {
+            (Some(failure), _) if failure.exit == Exit::Denied => return (Tone::Bad, "Access refused".into()),
+            (Some(_), _) => return (Tone::Bad, "No node answers".into()),
+            (None, None) => return (Tone::Neutral, "Connecting".into()),
+            (None, Some(status)) => &status.value,
+        };
+        let up = status.nodes.iter().filter(|node| node.reachable).count();
+        let all = status.nodes.len();
+        match () {
+            () if !has_quorum(status) => (Tone::Bad, format!("No quorum: {up} of {all} nodes up")),
+            () if up < all => (Tone::Warning, format!("Degraded: {up} of {all} nodes up")),
+            () if !is_healthy(status) => (Tone::Warning, "Needs attention".into()),
+            () => (Tone::Good, "Healthy".into()),
+        }
+    }
+}
+
+/// The figures of the charts.
+#[derive(Clone, Default)]
+pub struct Charts {
+    /// Messages stored per second.
+    pub published: Series,
+    /// Entries handed to clients per second.
+    pub delivered: Series,
+    /// Messages that wait for a worker, over all consumers.
+    pub backlog: Series,
+    /// The slowest node's last fsync, in milliseconds.
+    pub fsync: Series,
+}
+
+/// The latest observations.
+#[derive(Default)]
+pub struct Monitor {
+    health: Mutex<Health>,
+    activity: Mutex<Option<Arc<Observed<Frame>>>>,
+    charts: Mutex<Charts>,
+    /// The time at which each node was last reachable, by its id.
+    last_seen_ms: Mutex<BTreeMap<u64, u64>>,
+    /// The registered nodes, as they were last listed.
+    members: Mutex<Vec<NodeInfo>>,
+}
+
+impl Monitor {
+    /// The health of the cluster.
+    pub fn health(&self) -> Health {
+        self.health.lock().clone()
+    }
+
+    /// The rooms, consumers and connected users, as `top` shows them.
+    pub fn activity(&self) -> Option<Arc<Observed<Frame>>> {
+        self.activity.lock().clone()
+    }
+
+    /// The figures since the console started.
+    pub fn charts(&self) -> Charts {
+        self.charts.lock().clone()
+    }
+
+    /// The time at which a node was last reachable, if it has been since the console started.
+    pub fn last_seen_ms(&self, node: &NodeStatus) -> Option<u64> {
+        self.last_seen_ms.lock().get(&node.node_id).copied()
+    }
+
+    /// Returns whether a node is drained.
+    pub fn is_drained(&self, node: &NodeStatus) -> bool {
+        self.members.lock().iter().any(|it| it.node_id == node.node_id && it.state() == NodeState::Draining)
+    }
+
+    /// Observes for ever. The status comes without a quorum, so it does not wait for the lists.
+    pub async fn observe(&self, client: &Client) {
+        tokio::join!(self.observe_status(client), self.observe_members(client), self.observe_activity(client));
+    }
+
+    async fn observe_members(&self, client: &Client) {
+        loop {
+            if let Ok(list) = client.list_nodes().await {
+                *self.members.lock() = list.nodes;
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn observe_status(&self, client: &Client) {
+        let mut measured = Instant::now();
+        loop {
+            let answer = match tokio::time::timeout(STATUS_TIMEOUT, client.status(None)).await {
+                Ok(answer) => answer.during("status"),
+                Err(_) => Err(Failure::of_code(ErrorCode::Unreachable, "no node of the cluster answers")),
+            };
+            let elapsed = std::mem::replace(&mut measured, Instant::now()).elapsed();
+            let at_ms = now_ms();
+            let before = self.health();
+            let earlier = before.status.as_ref().filter(|_| before.failure.is_none());
+            self.record(at_ms, answer.as_ref().ok(), earlier.map(|earlier| &earlier.value), elapsed);
+            *self.health.lock() = match answer {
+                Ok(value) => Health { status: Some(Arc::new(Observed { at_ms, value })), failure: None },
+                Err(failure) => Health { failure: Some(failure), ..before },
+            };
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    fn record(&self, at_ms: u64, now: Option<&GetStatusResponse>, before: Option<&GetStatusResponse>, time: Duration) {
+        let reachable = || now.iter().flat_map(|status| &status.nodes).filter(|node| node.reachable);
+        let total_rate = |counter: fn(&NodeStatus) -> Option<u64>| {
+            let rates = reachable().filter_map(|node| {
+                let earlier = before?.nodes.iter().find(|earlier| earlier.node_id == node.node_id)?;
+                rate(counter(node), counter(earlier), time)
+            });
+            rates.reduce(|sum, rate| sum + rate)
+        };
+        self.last_seen_ms.lock().extend(reachable().map(|node| (node.node_id, at_ms)));
+
+        let mut charts = self.charts.lock();
+        charts.published.push(at_ms, total_rate(|node| node.published));
+        charts.delivered.push(at_ms, total_rate(|node| node.delivered));
+        charts.fsync.push(at_ms, reachable().map(|node| node.last_fsync_us).max().map(|micros| micros as f64 / 1e3));
+    }
+
+    async fn observe_activity(&self, client: &Client) {
+        let mut before = None;
+        loop {
+            let began = Instant::now();
+            let sample = Sample::take(client, None).await.ok();
+            let at_ms = now_ms();
+            let frame = sample.as_ref().map(|sample| Frame::of(sample, before.as_ref(), TopOrder::Rate));
+            let consumers = frame.as_ref().and_then(|frame| frame.consumers.as_ref());
+            let backlog = consumers.map(|consumers| consumers.iter().map(waiting).sum::<u64>() as f64);
+            self.charts.lock().backlog.push(at_ms, backlog);
+
+            let mut pause = INTERVAL;
+            if let Some(value) = frame {
+                *self.activity.lock() = Some(Arc::new(Observed { at_ms, value }));
+                pause = (began.elapsed() * ACTIVITY_DUTY).clamp(INTERVAL, INTERVAL * ACTIVITY_DUTY);
+            }
+            before = sample;
+            tokio::time::sleep(pause).await;
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The agents, with their presence and their inboxes.
+
+use futures::future::join_all;
+use maud::{Markup, html};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Consumer, Room};
+
+use super::consumers::{self, dead_count, in_progress};
+use super::paging::paged;
+use crate::answers;
+use crate::commands::messages::agent;
+use crate::console::action::{Action, Field, Values};
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::envelope::{INBOX, Place};
+use crate::exit::{Failure, Result};
+use crate::output::thousands;
+
+/// Agents on a page. Each takes several requests.
+const PAGE_SIZE: usize = 24;
+
+const NEW: Action = Action {
+    name: "agent-new",
+    label: "Create agent",
+    help: "Creates the agent's user, rooms, inbox and profile. You need the cluster's admin role, and become the \
+           agent's owner. The result has the configuration for the agent's MCP client.",
+    words: &["agent", "new"],
+    fields: &[
+        Field::argument("name", "Name").example("scout"),
+        Field::option("out", "Directory for the identity file")
+            .example(".")
+            .help("The secret file is written on the console's machine, by default where the console was started."),
+        Field::flag("plaintext", "Plaintext").help("The nodes can read the agent's tasks.").advanced(),
+    ],
+    check: Some(check_directory),
+    ..Action::DEFAULT
+};
+const ASK: Action = Action {
+    name: "agent-ask",
+    label: "Ask agent",
+    help: "The task stays in the inbox until the agent takes it. An answer that comes later is under Answers to you.",
+    words: &["agent", "ask"],
+    fields: &[
+        Field::argument("name", "Agent"),
+        Field::text("task", "Task").required(true),
+        Field::option("wait", "Time to wait for the answer").choice(&["1s", "30s", "2m"]).required(true),
+    ],
+    shows_bodies: true,
+    ..Action::DEFAULT
+};
+
+/// The actions on agents.
+pub const ACTIONS: &[&Action] = &[&NEW, &ASK];
+
+/// The route of the page.
+pub fn routes() -> Routes {
+    Routes::new().route("/agents", show(agents))
+}
+
+/// No shell stands between the form and its command, so a tilde would become a directory of that name.
+fn check_directory(values: &Values) -> Result<()> {
+    let directory = values.get("out");
+    if !directory.starts_with('~') {
+        return Ok(());
+    }
+    let message = format!("create agent: found the directory {directory:?}, but the console does not expand ~");
+    Err(Failure::usage(message).remedy("enter the full path"))
+}
+
+/// The page is not live, because each look at an agent's presence sends it an empty message.
+async fn agents(page: Page) -> Result<View> {
+    let agents: Vec<_> = agent::agents(page.bus()).await?.into_iter().collect();
+    let (shown, pager) = paged(&page, &agents, PAGE_SIZE)?;
+    let mut cards = Vec::new();
+    for (name, announcements) in shown {
+        cards.push(card(&page, name, announcements.as_ref()));
+    }
+    let cards = join_all(cards).await;
+
+    let body = html! {
+        @if cards.is_empty() {
+            (ui::empty("No agents yet", html! {
+                p { "Create an agent, and give its profile to a program that speaks MCP, such as a language model." }
+                p.buttons { (NEW.on(&page).primary()) }
+            }))
+        } @else {
+            div.cards.few { @for card in cards { (card) } }
+            (pager)
+            p.help { "An agent is alive if a program was running as that agent when this page was loaded." }
+        }
+    };
+    let view = View::new("Agents", body).summary("An agent is a program with an account and an inbox for tasks.");
+    Ok(view.actions(NEW.on(&page).primary()).command(&["agent", "list"]))
+}
+
+async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
+    let (is_alive, announced_ms, inbox, answers) = tokio::join!(
+        agent::is_there(page.bus(), name),
+        agent::last_ms(page.client(), announcements),
+        inbox(page, name),
+        answers(page, name),
+    );
+    let conversation =
+        |subject: &str, text: &str| html! { a.button href={ "rooms/" (subject) "/conversation" } { (text) } };
+
+    let mut facts = match &inbox {
+        Some(inbox) => vec![
+            ("New tasks", html! { a href=(consumers::url(page, inbox)) { (thousands(inbox.undelivered)) } }),
+            ("In progress", html! { (thousands(in_progress(inbox))) }),
+            ("Put off", html! { (thousands(inbox.waiting.into())) }),
+            ("Given up", dead_count(page, inbox)),
+        ],
+        None => vec![("Inbox", html! { span.muted { "visible to the agent's owner" } })],
+    };
+    if let Some(room) = announcements {
+        let last = html! { @if let Some(ms) = announced_ms { "last " (ui::ago(ms)) } @else { "show" } };
+        facts.push(("Announcements", html! { a href={ "rooms/" (room.subject) "/conversation" } { (last) } }));
+    }
+    let ask = ASK.on(page).with("name", name).suggest("wait", if is_alive { "30s" } else { "1s" });
+    html! {
+        section.card {
+            h2 {
+                (ui::text(name)) " "
+                @if is_alive { (ui::badge(Tone::Good, "alive")) } @else { (ui::badge(Tone::Neutral, "away")) }
+            }
+            (ui::facts(&facts))
+            div.buttons {
+                (ask.button("Ask"))
+                @if let Some(inbox) = &inbox { (conversation(&inbox.subject, "Inbox")) }
+                @if let Some(answers) = &answers { (conversation(answers.as_str(), "Answers to you")) }
+            }
+        }
+    }
+}
+
+/// The consumer that delivers an agent's tasks, if the user may see it.
+async fn inbox(page: &Page, agent: &str) -> Option<Consumer> {
+    let found = page.client().list_consumers(Some(Place::In.of(agent).ok()?.into()), true).await.ok()?;
+    found.consumers.into_iter().find(|consumer| consumer.user == agent && consumer.name == INBOX)
+}
+
+/// The room with an agent's answers to the user, if it exists.
+async fn answers(page: &Page, agent: &str) -> Option<Subject> {
+    let subject = answers::subject(page.bus(), agent, page.client().identity().handle.as_str()).await.ok()?;
+    page.client().room(&subject).await.is_ok().then_some(subject)
+}

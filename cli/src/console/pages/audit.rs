@@ -1,0 +1,102 @@
+//! The audit log, newest entry first.
+
+use maud::{Markup, html};
+use unibus_proto::id::DeviceId;
+use unibus_proto::v1::AuditEntry;
+
+use crate::console::action::{Action, Effect};
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::thousands;
+use crate::session::During;
+
+/// Entries on a page.
+const ENTRIES_MAX: u32 = 50;
+/// Digits of a device id in a row. The tooltip has all of them.
+const ID_DIGITS: usize = 8;
+/// The query parameter with the sequence of the page's newest entry.
+const UNTIL: &str = "until";
+
+const VERIFY: Action = Action {
+    name: "audit-verify",
+    label: "Verify the chain",
+    help: "Checks the hash chain of the whole log, which shows whether an entry was changed, removed or inserted.",
+    words: &["audit", "verify"],
+    effect: Effect::Reads,
+    ..Action::DEFAULT
+};
+
+/// The actions on the audit log.
+pub const ACTIONS: &[&Action] = &[&VERIFY];
+
+/// The route of the page.
+pub fn routes() -> Routes {
+    Routes::new().route("/audit", show(audit))
+}
+
+async fn audit(page: Page) -> Result<View> {
+    const STEP: &str = "read the audit log";
+    let size = u64::from(ENTRIES_MAX);
+    let until: Option<u64> = page.parsed(UNTIL)?;
+    let head = page.client().audit(u64::MAX, 1).await.during(STEP)?.head_sequence;
+    let last = until.map_or(head, |until| until.min(head));
+    let first = last.saturating_sub(size) + 1;
+    let mut entries = page.client().audit(first, ENTRIES_MAX).await.during(STEP)?.entries;
+    entries.retain(|entry| entry.sequence <= last);
+
+    let ending_at = |sequence: u64| page.url_with(&[(UNTIL, &sequence.to_string())]);
+    // The page begins later than it was asked to if the older entries are no longer kept.
+    let has_older = first > 1 && entries.first().is_some_and(|entry| entry.sequence == first);
+    let columns = ["#Entry", "Time", "User", "Action", "Target", "Result", "Origin"];
+    let body = html! {
+        form.toolbar action="audit" {
+            div.field {
+                label for=(UNTIL) { "Up to entry" }
+                input id=(UNTIL) type="number" min="1" name=(UNTIL) value=[until] placeholder="newest";
+            }
+            button.button { "Show" }
+        }
+        div #audit data-live {
+            @if entries.is_empty() {
+                (ui::empty("No entries here", html! { "Each change of users, rights or nodes adds an entry." }))
+            } @else {
+                (ui::table("Audit log", &columns, html! { @for entry in entries.iter().rev() { (row(entry)) } }))
+                p.help {
+                    "The newest entry is " (thousands(head)) ". Changes of a room's members are in the room's own \
+                     signed log, and not here."
+                }
+            }
+            (ui::pager(&[
+                ("Newest", until.map(|_| page.url_with(&[(UNTIL, "")]))),
+                ("Newer", (last < head).then(|| ending_at(last + size))),
+                ("Older", has_older.then(|| ending_at(first - 1))),
+            ]))
+        }
+    };
+    let view = View::new("Audit log", body).summary("Changes to the cluster, including those that were refused.");
+    Ok(view.actions(VERIFY.on(&page).primary()).command(&["audit", "tail"]).live())
+}
+
+fn row(entry: &AuditEntry) -> Markup {
+    html! {
+        tr {
+            td.number.muted { (entry.sequence) }
+            td { (ui::time(entry.time_ms)) }
+            td { (ui::text(&entry.actor)) }
+            td.mono { (ui::text(&entry.verb)) }
+            td.name { (ui::text(&entry.object)) }
+            td { (ui::badge(if entry.result == "OK" { Tone::Good } else { Tone::Bad }, &entry.result)) }
+            td.name.muted title=(entry.origin) { (ui::text(&with_short_ids(&entry.origin))) }
+        }
+    }
+}
+
+fn with_short_ids(origin: &str) -> String {
+    let short = |word: &str| match word.parse::<DeviceId>() {
+        Ok(id) => format!("{}…", &id.to_string()[..ID_DIGITS]),
+        Err(_) => word.to_owned(),
+    };
+    origin.split(' ').map(short).collect::<Vec<_>>().join(" ")
+}

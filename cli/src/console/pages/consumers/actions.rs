@@ -1,0 +1,225 @@
+//! The commands for consumers and their dead letters.
+
+use unibus_proto::v1::Consumer;
+
+use super::shown;
+use crate::console::action::{Action, Effect, Field, Form, Values};
+use crate::console::page::Page;
+use crate::console::pages::rooms::{SUBJECT, pin_place, tab_of};
+use crate::embedded::Question;
+use crate::output::count;
+
+const NAME: Field = Field::argument("name", "Name");
+const OWNER: Field = Field::option("owner", "Owner");
+const SEQUENCE: Field = Field::argument("sequence", "Sequence");
+
+const ACK_WAIT: Field = Field::option("ack-wait", "Time to acknowledge")
+    .example("30s")
+    .help("A message that is not acknowledged within this time is delivered again.");
+const DELIVERIES_MAX: Field = Field::option("deliveries-max", "Maximum deliveries")
+    .example("20")
+    .help("After this many deliveries, a message becomes a dead letter.");
+const UNACKED_MAX: Field = Field::option("unacked-max", "Maximum messages in progress").example("256");
+const RETRY_DELAY: Field =
+    Field::option("retry", "Delay before a retry").example("1s").help("The delay doubles after each failure.");
+const SHARE: Field = Field::option("share", "Share with")
+    .example("bob,eve")
+    .help("These users may run workers too. The list replaces an earlier one.");
+
+pub const CREATE: Action = Action {
+    name: "consumer-create",
+    label: "Create consumer",
+    help: "A consumer hands each message to one of its workers, until a worker acknowledges it.",
+    words: &["consumer", "put"],
+    fields: &[
+        Field::argument("subject", "Room or filter")
+            .example("jobs.in")
+            .help("With a filter such as jobs.>, each matching room gets the consumer, also a later one."),
+        NAME.example("workers"),
+        Field::option("from", "Start at")
+            .example("earliest")
+            .help("Enter earliest, latest or a sequence number. The default is latest, but earliest in a work queue."),
+        ACK_WAIT.advanced(),
+        DELIVERIES_MAX.advanced(),
+        UNACKED_MAX.advanced(),
+        RETRY_DELAY.advanced(),
+        Field::option("key", "Ordering key")
+            .example("host")
+            .help("Messages with the same value of this header are delivered one at a time. It cannot be changed.")
+            .advanced(),
+        SHARE.advanced(),
+    ],
+    verify: Some(shown::is_new),
+    ..Action::DEFAULT
+};
+
+/// The defaults of an action on a consumer that exists.
+const ON_CONSUMER: Action = Action { verify: Some(shown::unchanged), ..Action::DEFAULT };
+
+pub const CHANGE: Action = Action {
+    name: "consumer-change",
+    label: "Change settings",
+    help: "The consumer keeps its position. An empty field keeps its setting.",
+    words: &["consumer", "put"],
+    fields: &[
+        SUBJECT,
+        NAME,
+        ACK_WAIT.example("unchanged"),
+        DELIVERIES_MAX.example("unchanged"),
+        UNACKED_MAX.example("unchanged"),
+        RETRY_DELAY.example("unchanged"),
+        SHARE.advanced(),
+        Field::flag("unshare", "Stop sharing").advanced(),
+        OWNER,
+    ],
+    ..ON_CONSUMER
+};
+pub const PAUSE: Action = Action {
+    name: "consumer-pause",
+    label: "Pause consumer",
+    help: "Workers finish their current messages, and then wait.",
+    words: &["consumer", "pause"],
+    fields: &[SUBJECT, NAME, OWNER],
+    ..ON_CONSUMER
+};
+pub const RESUME: Action = Action {
+    name: "consumer-resume",
+    label: "Resume consumer",
+    help: "Workers get messages again.",
+    words: &["consumer", "resume"],
+    fields: &[SUBJECT, NAME, OWNER],
+    ..ON_CONSUMER
+};
+pub const REWIND: Action = Action {
+    name: "consumer-reset",
+    label: "Rewind or skip",
+    help: "Restarts the delivery at another position. The result names the command that moves the consumer back.",
+    words: &["consumer", "reset"],
+    fields: &[
+        SUBJECT,
+        NAME,
+        Field::option("to", "Restart at")
+            .required(true)
+            .example("15m")
+            .help("A sequence number, a time such as 14:00 or 15m (15 minutes ago), earliest, or latest."),
+        OWNER,
+    ],
+    pin: Some(|values, room| pin_place(values, "to", room)),
+    confirm: Some(|values| {
+        let effect = "delivers later messages again, and skips earlier ones that are not acknowledged, which a work \
+                      queue then deletes";
+        ask(values, format!("{} restarts at {}: it {effect}", named(values), values.get("to")))
+    }),
+    ..ON_CONSUMER
+};
+pub const HASTEN: Action = Action {
+    name: "consumer-hasten",
+    label: "Retry now",
+    help: "Ends the delay of all messages that wait for a retry.",
+    words: &["consumer", "retry", "--waiting"],
+    fields: &[SUBJECT, NAME, OWNER],
+    ..ON_CONSUMER
+};
+pub const REMOVE: Action = Action {
+    name: "consumer-remove",
+    label: "Remove consumer",
+    help: "A work queue keeps the unfinished jobs for an hour, so that you can create the consumer again. Other rooms \
+           delete nothing.",
+    words: &["consumer", "remove"],
+    fields: &[SUBJECT, NAME, OWNER],
+    effect: Effect::Destroys,
+    confirm: Some(|values| {
+        let covered = if tab_of(values, "").is_none() { ", also from the narrower filters of that name" } else { "" };
+        ask(values, format!("{} will be removed with its position and its dead letters{covered}", named(values)))
+    }),
+    next: Some(|values| tab_of(values, "consumers").unwrap_or_else(|| "consumers".into())),
+    ..ON_CONSUMER
+};
+
+pub const RETRY: Action = Action {
+    name: "dead-retry",
+    label: "Retry dead letter",
+    help: "Workers get the message again, with its full number of deliveries.",
+    words: &["consumer", "dead", "retry"],
+    fields: &[SUBJECT, NAME, SEQUENCE, OWNER],
+    ..ON_CONSUMER
+};
+pub const RETRY_ALL: Action = Action {
+    name: "dead-retry-all",
+    label: "Retry all dead letters",
+    help: "Workers get the messages again, each with its full number of deliveries.",
+    fields: &[SUBJECT, NAME, OWNER],
+    ..RETRY
+};
+
+const DESTINATION: Field = Field::option("to", "Destination room")
+    .required(true)
+    .example("failed.jobs")
+    .help("The room must exist. Messages of an encrypted room can move only to an encrypted room.");
+
+pub const MOVE: Action = Action {
+    name: "dead-move",
+    label: "Move dead letter",
+    help: "Publishes a copy with its origin and reason to another room, and removes the dead letter from the consumer.",
+    words: &["consumer", "dead", "move"],
+    fields: &[SUBJECT, NAME, SEQUENCE, DESTINATION, OWNER],
+    ..ON_CONSUMER
+};
+pub const MOVE_ALL: Action = Action {
+    name: "dead-move-all",
+    label: "Move all dead letters",
+    help: "Publishes copies with their origins and reasons to another room, and removes the dead letters from the \
+           consumer.",
+    fields: &[SUBJECT, NAME, DESTINATION, OWNER],
+    ..MOVE
+};
+pub const DROP: Action = Action {
+    name: "dead-drop",
+    label: "Drop dead letter",
+    help: "A dropped message counts as acknowledged. It stays in the room, unless the room is a work queue.",
+    words: &["consumer", "dead", "drop"],
+    fields: &[SUBJECT, NAME, SEQUENCE, OWNER],
+    effect: Effect::Destroys,
+    confirm: Some(|values| ask(values, format!("{} gives up message {}", named(values), values.get("sequence")))),
+    ..ON_CONSUMER
+};
+/// The sequences are named, so that a message that fails after the preview is not dropped unseen.
+pub const DROP_ALL: Action = Action {
+    name: "dead-drop-all",
+    label: "Drop dead letters",
+    fields: &[SUBJECT, NAME, SEQUENCE.repeated(), OWNER],
+    confirm: Some(|values| {
+        let letters = count(values.get("sequence").lines().count() as u64, "dead letter");
+        ask(values, format!("{} gives up {letters}", named(values)))
+    }),
+    ..DROP
+};
+
+/// The actions on consumers and their dead letters.
+pub const ACTIONS: &[&Action] = &[
+    &CREATE, &CHANGE, &PAUSE, &RESUME, &REWIND, &HASTEN, &REMOVE, &RETRY, &RETRY_ALL, &MOVE, &MOVE_ALL, &DROP,
+    &DROP_ALL,
+];
+
+/// Offers an action for a consumer.
+pub fn form<'a>(action: &'static Action, page: &'a Page, consumer: &Consumer) -> Form<'a> {
+    let form = action.on(page).with("subject", &consumer.subject).with("name", &consumer.name);
+    form.with("owner", other_owner(page, consumer)).with(shown::CREATED, consumer.created_ms)
+}
+
+/// The owner of a consumer, or an empty text for the user's own.
+pub fn other_owner<'a>(page: &Page, consumer: &'a Consumer) -> &'a str {
+    if consumer.user == page.client().identity().handle.as_str() { "" } else { &consumer.user }
+}
+
+fn named(values: &Values) -> String {
+    let owner = match values.get("owner") {
+        "" => String::new(),
+        owner => format!("{owner}'s "),
+    };
+    format!("{owner}consumer {} of {}", values.get("name"), values.get("subject"))
+}
+
+fn ask(values: &Values, consequence: String) -> Question {
+    Question { consequence, name: values.get("name").into() }
+}

@@ -1,0 +1,119 @@
+//! The page of one consumer.
+
+use maud::{Markup, html};
+use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::v1::Consumer;
+
+use super::actions::{CHANGE, HASTEN, PAUSE, REMOVE, RESUME, REWIND, form, other_owner};
+use super::{dead, in_progress, oldest, state};
+use crate::commands::messages::consumer::{find, of_owner};
+use crate::commands::rooms::room::age_words;
+use crate::console::page::{Page, View};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::{count, thousands};
+
+/// The query parameter of a live update, with the number of dead letters when the page was loaded. An update does not
+/// read their messages again, as each may have 1 MiB.
+const LISTED: &str = "listed";
+
+pub(super) async fn consumer(page: Page) -> Result<View> {
+    let subject = page.subject()?;
+    let name: ConsumerName = page.parameter("name")?;
+    let owner: Option<Handle> = page.parsed("owner")?;
+    let client = of_owner(page.client().clone(), owner.as_ref());
+    let consumer = find(&client, &subject, &name).await?;
+    let listed: Option<u32> = page.parsed(LISTED)?;
+    let page = page.without(LISTED);
+    let dead_letters = match listed {
+        None => dead::card(&page, &client, &subject, &name, &consumer).await?,
+        Some(_) => html! {},
+    };
+
+    let body = html! {
+        div #consumer data-live {
+            @if consumer.paused {
+                (ui::notice(Tone::Warning, html! { p { "The consumer is paused, so its workers get no messages." } }))
+            }
+            (figures(&consumer))
+            @if listed.is_some_and(|listed| listed != consumer.dead) {
+                (ui::notice(Tone::Accent, html! {
+                    p { "The dead letters have changed. " a href=(page.url()) { "Show the current ones" } }
+                }))
+            }
+        }
+        (dead_letters)
+        div #consumer-settings.columns data-live {
+            (ui::card("Position", position(&page, &consumer)))
+            (ui::card("Settings", settings(&page, &consumer)))
+        }
+    };
+    let mut command = vec!["consumer", "dead", "list", subject.as_str(), name.as_str()];
+    command.extend(client.consumers_of().iter().flat_map(|owner| ["--owner", owner.as_str()]));
+    let actions = html! {
+        div #consumer-actions.buttons data-live {
+            @if consumer.paused {
+                (form(&RESUME, &page, &consumer).primary())
+            } @else {
+                (form(&PAUSE, &page, &consumer).button("Pause"))
+            }
+            (form(&REMOVE, &page, &consumer).button("Remove"))
+        }
+    };
+    let view = View::new(name.as_str(), body).below("Rooms", "rooms");
+    let view = view.below(subject.as_str(), format!("rooms/{subject}/consumers"));
+    let summary = html! { "A consumer of " (ui::text(&consumer.user)) " in " (subject) };
+    let updates = page.url_with(&[(LISTED, &consumer.dead.to_string())]);
+    Ok(view.summary(summary).actions(actions).command(&command).live_from(updates))
+}
+
+fn figures(consumer: &Consumer) -> Markup {
+    html! {
+        div.figures {
+            (ui::figure("Backlog", thousands(consumer.undelivered), "Not delivered yet."))
+            (ui::figure("In progress", thousands(in_progress(consumer)), "Held by workers."))
+            (ui::figure("Waiting", thousands(consumer.waiting.into()), "Waiting for a retry or for their key."))
+            (ui::figure("Dead letters", thousands(consumer.dead.into()), "Rejected, or failed too often."))
+            (ui::figure("Oldest", oldest(consumer), "Age of the oldest unfinished message."))
+        }
+    }
+}
+
+fn position(page: &Page, consumer: &Consumer) -> Markup {
+    let mut worker = vec!["consume", &consumer.subject, &consumer.name];
+    match other_owner(page, consumer) {
+        "" => {}
+        owner => worker.extend(["--owner", owner]),
+    }
+    let mut facts = vec![
+        ("State", state(consumer.paused)),
+        ("Next sequence", html! { (thousands(consumer.next_sequence)) }),
+        ("Acknowledged or dead", html! { "everything before sequence " (thousands(consumer.acked_to)) }),
+        ("Missed", html! { (count(consumer.missed, "message")) " deleted before an acknowledgement" }),
+    ];
+    facts.extend((consumer.retry_at_ms > 0).then(|| ("Next retry", ui::ago(consumer.retry_at_ms))));
+    facts.push(("Start a worker", ui::command(&page.command_line(&worker))));
+    html! {
+        (ui::facts(&facts))
+        div.buttons {
+            (form(&REWIND, page, consumer).button(REWIND.label))
+            @if consumer.waiting > 0 { (form(&HASTEN, page, consumer).button("Retry waiting messages now")) }
+        }
+    }
+}
+
+fn settings(page: &Page, consumer: &Consumer) -> Markup {
+    let settings = consumer.settings.unwrap_or_default();
+    let ack_wait = age_words(settings.ack_wait_ms);
+    let retry = age_words(settings.retry_ms);
+    let or = |text: &str, instead: &str| ui::text(if text.is_empty() { instead } else { text });
+    let facts = [
+        ("Time to acknowledge", html! { (ack_wait) }),
+        ("Maximum deliveries", html! { (thousands(settings.deliveries_max.into())) }),
+        ("Maximum in progress", html! { (thousands(settings.unacked_max.into())) }),
+        ("Delay before a retry", html! { (retry) ", doubled after each failure" }),
+        ("Ordering key", or(&consumer.key_header, "none")),
+        ("Shared with", or(&consumer.shared_with.join(", "), "nobody")),
+    ];
+    html! { (ui::facts(&facts)) div.buttons { (form(&CHANGE, page, consumer).button(CHANGE.label)) } }
+}

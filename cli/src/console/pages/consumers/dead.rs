@@ -1,0 +1,127 @@
+//! The dead letters of a consumer. Their messages are read from the room, so the consumer delivers nothing.
+
+use futures::future::try_join_all;
+use maud::{Markup, html};
+use unibus_client::{Client, DeadLetter, DeadLetters};
+use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Consumer, DeadMessage};
+
+use super::actions::{DROP, DROP_ALL, MOVE, MOVE_ALL, RETRY, RETRY_ALL, form};
+use super::shown::FAILED;
+use crate::commands::messages::consumer::dead::{letters, reason};
+use crate::console::action::Action;
+use crate::console::page::Page;
+use crate::console::ui::{self, Tone};
+use crate::exit::{Failure, Result};
+use crate::output::{bytes, thousands};
+use crate::session::During;
+
+/// Dead letters on a page.
+const PAGE_SIZE: usize = 20;
+/// Messages that one reader fetches in turn. Four readers shorten the wait, and hold at most four bodies.
+const READ_IN_TURN: usize = PAGE_SIZE / 4;
+/// Dead letters that one action drops. Its link and its command name each of them.
+const DROPPED_MAX: usize = 200;
+/// Characters of a body in the list.
+const BODY_CHARACTERS_MAX: usize = 240;
+
+/// The box with a page of dead letters, from the sequence in the query on.
+pub(super) async fn card(
+    page: &Page,
+    client: &Client,
+    subject: &Subject,
+    name: &ConsumerName,
+    consumer: &Consumer,
+) -> Result<Markup> {
+    if consumer.dead == 0 {
+        let help = "There are none. A message becomes a dead letter if a worker rejects it, or if it fails too often.";
+        return Ok(ui::card("Dead letters", html! { p.muted { (help) } }));
+    }
+    let from: Option<u64> = page.parsed("from")?;
+    let found = client.dead_messages_page(subject, name, Sequence(from.unwrap_or(0))).await;
+    let found = found.during(format!("dead letters of {name} in {subject}"))?;
+    let (shown, later) = found.messages.split_at(PAGE_SIZE.min(found.messages.len()));
+
+    let mut readers = Vec::new();
+    for part in shown.chunks(READ_IN_TURN) {
+        readers.push(rows(page, consumer, letters(client, subject, name)?, part));
+    }
+    let rows = try_join_all(readers).await?;
+
+    let first = from.map(|_| page.url_with(&[("from", "")]));
+    let next = later.first().map(|dead| page.url_with(&[("from", &dead.sequence.to_string())]));
+    let dropped: Vec<_> = found.messages.iter().take(DROPPED_MAX).map(|dead| dead.sequence.to_string()).collect();
+    let failed_ms = found.messages.iter().map(|dead| dead.failed_ms).max().unwrap_or_default();
+    let which = if dropped.len() == consumer.dead as usize { "all" } else { "the next" };
+    let columns = ["Sequence", "Message", "Reason", "#Deliveries", "Failed", "Actions"];
+    let content = html! {
+        @if shown.is_empty() {
+            p.muted { "No dead letters are left on this page." }
+        } @else {
+            (ui::table("Dead letters", &columns, html! { @for part in rows { (part) } }))
+        }
+        (ui::pager(&[("First page", first), ("Next", next)]))
+        div.buttons {
+            (form(&RETRY_ALL, page, consumer).button(&format!("Retry all {}", thousands(consumer.dead.into()))))
+            (form(&MOVE_ALL, page, consumer).button("Move all"))
+            @if !dropped.is_empty() {
+                @let form = form(&DROP_ALL, page, consumer).with("sequence", dropped.join("\n"));
+                (form.with(FAILED, failed_ms).button(&format!("Drop {which} {}", dropped.len())))
+            }
+        }
+    };
+    Ok(ui::card("Dead letters", content))
+}
+
+async fn rows(page: &Page, consumer: &Consumer, mut letters: DeadLetters, dead: &[DeadMessage]) -> Result<Markup> {
+    let mut rows = Vec::new();
+    for dead in dead {
+        let content = match letters.read(dead.sequence).await {
+            Ok(Some(letter)) => content(page, &letter),
+            Ok(None) => html! { span.muted { "It has expired or was erased, and can only be dropped." } },
+            Err(error) if error.is_transient() => return Err(error.into()),
+            // The reasons and the actions are of use also to a device that cannot open the room.
+            Err(error) => html! { span.muted { (ui::text(&Failure::from(error).message)) } },
+        };
+        rows.push(row(page, consumer, dead, &content));
+    }
+    Ok(html! { @for row in rows { (row) } })
+}
+
+fn content(page: &Page, letter: &DeadLetter) -> Markup {
+    let message = &letter.message;
+    html! {
+        @if let Some(refusal) = letter.refusal {
+            (ui::badge(Tone::Warning, "unreadable")) " " (refusal)
+        } @else if let Some(file) = message.blob() {
+            (ui::badge(Tone::Neutral, &format!("file, {}", bytes(file.size))))
+            @if !page.console.hides_bodies { " " (ui::text(&file.name)) }
+        } @else {
+            (ui::body(page, &message.body, BODY_CHARACTERS_MAX))
+        }
+        p.help {
+            "from " (ui::text(&message.user)) ", " (ui::time(message.time_ms))
+            @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) }
+        }
+    }
+}
+
+fn row(page: &Page, consumer: &Consumer, dead: &DeadMessage, content: &Markup) -> Markup {
+    let form = |action: &'static Action| form(action, page, consumer).with("sequence", dead.sequence);
+    html! {
+        tr.dead {
+            td { a href={ "rooms/" (consumer.subject) "/messages/" (dead.sequence) } { (dead.sequence) } }
+            td.prose { (content) }
+            td.prose.said { (ui::lines(&reason(dead))) }
+            td.number { (thousands(dead.deliveries.into())) }
+            td { @if dead.failed_ms > 0 { (ui::ago(dead.failed_ms)) } }
+            td { div.buttons {
+                (form(&RETRY).button("Retry"))
+                (form(&MOVE).button("Move"))
+                (form(&DROP).with(FAILED, dead.failed_ms).button("Drop"))
+            } }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The lists of consumers. [`consumer`] is the page of a single one, with its [`dead`] letters.
+
+mod actions;
+mod consumer;
+mod dead;
+mod shown;
+
+use maud::{Markup, html};
+use unibus_proto::v1::{Consumer, FilterConsumer};
+
+pub use self::actions::ACTIONS;
+use self::actions::{CREATE, PAUSE, REMOVE, RESUME, other_owner};
+use super::paging::paged;
+use super::rooms::badges;
+use crate::commands::messages::consumer::age;
+use crate::console::action::Action;
+use crate::console::page::{Page, View, link};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::thousands;
+use crate::session::During;
+
+/// Consumers of a room on a page.
+const PAGE_SIZE: usize = 100;
+const FIGURES_HELP: &str = "The backlog has not been delivered yet. Messages in progress are with workers. Waiting \
+                            messages are delivered again after a delay, and dead letters only if you retry them.";
+
+/// The routes of the pages.
+pub fn routes() -> Routes {
+    Routes::new()
+        .route("/consumers", show(of_all_rooms))
+        .route("/rooms/{subject}/consumers", show(of_room))
+        .route("/rooms/{subject}/consumers/{name}", show(consumer::consumer))
+}
+
+async fn of_all_rooms(page: Page) -> Result<View> {
+    let client = page.client();
+    let found = tokio::try_join!(client.list_consumers(None, true), client.filter_consumers());
+    let (list, filters) = found.during("list the consumers")?;
+
+    let columns = ["Consumer", "Room", "Owner", "State", "#Backlog", "#In progress", "#Waiting", "#Dead letters"];
+    let rows = html! {
+        @for consumer in &list.consumers {
+            tr {
+                td { a href=(url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                td { a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.subject)) } }
+                (cells(&page, consumer))
+            }
+        }
+    };
+    let body = html! {
+        div #consumers data-live {
+            @if list.consumers.is_empty() {
+                (ui::empty("No consumers yet", html! {
+                    p {
+                        "Create a consumer, and then start workers: "
+                        (ui::command(&page.command_line(&["consume", "ROOM", "NAME"])))
+                    }
+                    p.buttons { (CREATE.on(&page).primary()) }
+                }))
+            } @else {
+                (ui::table("Consumers", &columns, rows))
+                p.help { (FIGURES_HELP) }
+            }
+            @if list.more {
+                (ui::notice(Tone::Neutral, html! { p {
+                    "These are the " (list.consumers.len()) " consumers with the most to do. Each "
+                    a href="rooms" { "room" } " lists all of its own."
+                } }))
+            }
+            @if !filters.is_empty() { (ui::card("Your consumers over filters", over_filters(&page, &filters))) }
+        }
+    };
+    let view = View::new("Consumers", body).summary("A consumer is a durable work queue on the messages of a room.");
+    Ok(view.actions(CREATE.on(&page).primary()).command(&["consumer", "list", ">", "--all"]).live())
+}
+
+fn over_filters(page: &Page, filters: &[FilterConsumer]) -> Markup {
+    let row = |consumer: &FilterConsumer| {
+        let form = |action: &'static Action| {
+            let form = action.on(page).with("subject", &consumer.filter).with("name", &consumer.name).with("owner", "");
+            form.with(shown::OVER_FILTER, true).with(shown::CREATED, consumer.created_ms)
+        };
+        html! {
+            tr {
+                td { strong { (ui::text(&consumer.name)) } }
+                td { a href=(link("rooms", &[("filter", &consumer.filter)])) { (ui::text(&consumer.filter)) } }
+                td { (state(consumer.paused)) }
+                td { div.buttons {
+                    @if consumer.paused { (form(&RESUME).button("Resume")) } @else { (form(&PAUSE).button("Pause")) }
+                    (form(&REMOVE).button("Remove"))
+                } }
+            }
+        }
+    };
+    let rows = html! { @for consumer in filters { (row(consumer)) } };
+    html! {
+        (ui::table("Consumers over filters", &["Consumer", "Filter", "State", "Actions"], rows))
+        p.help { "Each room that matches a filter gets the consumer, also a room that is created later." }
+    }
+}
+
+async fn of_room(page: Page) -> Result<View> {
+    let subject = page.subject()?;
+    let step = format!("list the consumers of {subject}");
+    let room = page.client().room(&subject).await.during(&step)?;
+    if !room.policy.is_some_and(|policy| policy.persist) {
+        let why = html! { "The room stores no messages, so only its current subscribers get them." };
+        return Ok(View::of_room(&subject, ui::empty("An ephemeral room has no consumers", why)).summary(badges(&room)));
+    }
+    let list = page.client().list_consumers(Some((&subject).into()), true).await.during(&step)?;
+    let (shown, pager) = paged(&page, &list.consumers, PAGE_SIZE)?;
+
+    let create = CREATE.on(&page).with("subject", &subject).primary();
+    let columns = ["Consumer", "Owner", "State", "#Backlog", "#In progress", "#Waiting", "#Dead letters", "#Oldest"];
+    let rows = html! {
+        @for consumer in shown {
+            tr {
+                td { a href=(url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                (cells(&page, consumer))
+                td.number { (oldest(consumer)) }
+            }
+        }
+    };
+    let body = html! {
+        div #consumers data-live {
+            @if shown.is_empty() {
+                (ui::empty("No consumers to show", html! {
+                    p { "With a consumer, workers share the room's messages, and failed ones are retried." }
+                    p.buttons { (create) }
+                }))
+            } @else {
+                (ui::table("Consumers", &columns, rows))
+                (pager)
+                p.help { (FIGURES_HELP) }
+            }
+            @if list.others > 0 {
+                p.help { "Other users have " (thousands(list.others.into())) " more, which only admins can see." }
+            }
+        }
+    };
+    let view = View::of_room(&subject, body).summary(badges(&room)).actions(create);
+    Ok(view.command(&["consumer", "list", subject.as_str(), "--all"]).live())
+}
+
+/// The link to the page of a consumer.
+pub fn url(page: &Page, consumer: &Consumer) -> String {
+    link(&format!("rooms/{}/consumers/{}", consumer.subject, consumer.name), &[("owner", other_owner(page, consumer))])
+}
+
+/// The cells that both lists have.
+fn cells(page: &Page, consumer: &Consumer) -> Markup {
+    html! {
+        td { (ui::text(&consumer.user)) }
+        td { (state(consumer.paused)) }
+        td.number { (thousands(consumer.undelivered)) }
+        td.number { (thousands(in_progress(consumer))) }
+        td.number { (thousands(consumer.waiting.into())) }
+        td.number { (dead_count(page, consumer)) }
+    }
+}
+
+/// The number of a consumer's dead letters, as a link to them if there are any.
+pub fn dead_count(page: &Page, consumer: &Consumer) -> Markup {
+    html! {
+        @if consumer.dead == 0 { "0" } @else {
+            a href=(url(page, consumer)) { (ui::badge(Tone::Bad, &thousands(consumer.dead.into()))) }
+        }
+    }
+}
+
+fn state(is_paused: bool) -> Markup {
+    if is_paused { ui::badge(Tone::Warning, "paused") } else { ui::badge(Tone::Neutral, "enabled") }
+}
+
+/// The number of messages that workers hold.
+pub fn in_progress(consumer: &Consumer) -> u64 {
+    consumer.unacked.saturating_sub(consumer.waiting).into()
+}
+
+/// The age of the oldest message that is not acknowledged.
+fn oldest(consumer: &Consumer) -> String {
+    if consumer.oldest_ms == 0 { "none".into() } else { ui::rough(age(consumer).as_millis() as u64) }
+}

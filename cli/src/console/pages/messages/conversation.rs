@@ -1,0 +1,138 @@
+//! A room as a chat. Threads and replies are the headers that `unibusctl chat` and agents use.
+
+use maud::{Markup, html};
+use unibus_client::e2e::Opened;
+use unibus_client::{Message, headers};
+use unibus_proto::v1::Header;
+
+use super::actions::{self, SAY};
+use super::{OpenRoom, need_bodies, row, scan, tail};
+use crate::console::page::{Page, View, link};
+use crate::console::ui::{self, Tone};
+use crate::envelope::Envelope;
+use crate::exit::Result;
+use crate::parse::MessagePlace;
+use crate::stored;
+
+/// Renders the conversation, or one of its threads.
+pub async fn page(page: Page) -> Result<View> {
+    let room = OpenRoom::of(&page).await?;
+    let thread = page.query("thread");
+    let path = room.path("conversation");
+    if let Err(failure) = need_bodies(&page, "show the conversation") {
+        return Ok(room.view(ui::failure(&failure)));
+    }
+
+    let before = page.parsed("before")?;
+    let render = |opened: &Opened| row::of_conversation(&page, &opened.message, opened.refusal, thread);
+    let slice = if room.is_stored() { Some(scan::backwards(page.bus(), &room, before, render).await?) } else { None };
+    let earlier = slice.as_ref().filter(|slice| slice.has_older).map(|slice| slice.from.to_string());
+    let answered = match page.parsed("reply")? {
+        Some(sequence) => {
+            let place = MessagePlace { subject: room.subject.clone(), sequence };
+            Some(stored::message(page.bus(), &place, &format!("reply to {place}")).await?)
+        }
+        None => None,
+    };
+
+    let newest = link(&path, &[("thread", thread.unwrap_or_default())]);
+    let body = html! {
+        div.feed.stack {
+            div.toolbar.finder {
+                form.toolbar.grow action=(path) {
+                    div.field {
+                        label for="thread" { "Thread" }
+                        input #thread type="text" name="thread" value=[thread] placeholder="A new or an existing name"
+                            autocomplete="off";
+                    }
+                    button.button { "Open" }
+                    @if thread.is_some() { a.button href=(path) { "All messages" } }
+                }
+                @if before.is_some() {
+                    a.button href=(newest) { "Newest messages" }
+                } @else {
+                    (tail::controls(&room, &[("as", tail::CONVERSATION), ("thread", thread.unwrap_or_default())])?)
+                }
+            }
+            div.card.chat {
+                div.scroller role="log" aria-label="Conversation" tabindex="0" {
+                    div {
+                        // The script reveals this link when the tail drops rows.
+                        p.earlier {
+                            a #older.button hidden[earlier.is_none()]
+                                href=(page.url_with(&[("before", earlier.as_deref().unwrap_or_default())]))
+                            { "Earlier messages" }
+                        }
+                        ol { @for row in slice.iter().flat_map(|slice| slice.rows.iter().rev()) { (row) } }
+                        (nothing(&room, earlier.is_some() || before.is_some()))
+                    }
+                }
+                (composer(&page, &room, answered.as_ref(), newest))
+            }
+        }
+    };
+
+    let view = room.view(body).actions(actions::upload(&page, &room));
+    Ok(match thread {
+        Some(thread) => view.command(&["chat", room.subject.as_str(), &format!("--thread={thread}")]),
+        None => view.command(&["chat", room.subject.as_str()]),
+    })
+}
+
+/// The text that stands in for the messages while there are none.
+fn nothing(room: &OpenRoom, is_partial: bool) -> Markup {
+    if !room.is_stored() {
+        ui::empty("This room stores no messages", html! { "New messages appear here while this tab is visible." })
+    } else if is_partial {
+        ui::empty("No messages in this part of the room", html! { "Try the earlier or the newest ones." })
+    } else {
+        ui::empty("No messages yet", html! { "Write the first one below." })
+    }
+}
+
+/// The input below the conversation.
+fn composer(page: &Page, room: &OpenRoom, answered: Option<&Opened>, back: String) -> Markup {
+    let (message, thread) = match answered {
+        Some(other) => (Message::default().replying_to(&other.message), Envelope::of(&other.message).thread),
+        None => (Message::default(), page.query("thread").map(str::to_owned)),
+    };
+    // An agent may name its thread in the body alone.
+    let message = match thread {
+        Some(thread) if message.headers.iter().all(|header| header.name != headers::THREAD) => {
+            message.header(headers::THREAD, thread)
+        }
+        _ => message,
+    };
+    html! {
+        div #composer.stack {
+            @if let Some(Opened { message, refusal, .. }) = answered {
+                div.quote {
+                    p.about {
+                        span { "Replying to " strong { (row::sender(message)) } " #" (message.sequence.0) }
+                        a href=(page.url_with(&[("reply", "")])) { "Cancel" }
+                    }
+                    (row::content(page, message, *refusal, &Envelope::of(message)))
+                }
+            }
+            @if let Some(lines) = header_lines(&message.headers) {
+                (SAY.on(page).with("subject", &room.subject).with("header", lines).back_to(back).inline())
+            } @else {
+                (ui::notice(Tone::Warning, html! {
+                    p {
+                        "The console cannot write in this thread, because its name has control characters, or spaces \
+                         at its ends. Use " (ui::command(&page.command_line(&["chat", room.subject.as_str()]))) "."
+                    }
+                }))
+            }
+        }
+    }
+}
+
+/// Headers as the values of `pub --header`, one on each line. Returns `None` if a value would not arrive unchanged: a
+/// line break in the name of a stranger's thread would add a header to the user's message.
+fn header_lines(headers: &[Header]) -> Option<String> {
+    let line = |Header { name, value }: &Header| {
+        (value.trim() == value && !value.contains(char::is_control)).then(|| format!("{name}:{value}"))
+    };
+    Some(headers.iter().map(line).collect::<Option<Vec<_>>>()?.join("\n"))
+}

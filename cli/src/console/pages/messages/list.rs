@@ -1,0 +1,115 @@
+//! The messages of a room, newest first: the latest ones live, or a page by sequence or time.
+
+use jiff::tz::TimeZone;
+use maud::{Markup, html};
+use unibus_client::Start;
+use unibus_client::e2e::Opened;
+use unibus_proto::position::Sequence;
+
+use super::{OpenRoom, actions, row, scan, search, tail};
+use crate::console::page::{Page, View, link};
+use crate::console::ui;
+use crate::exit::{Failure, Result};
+use crate::place::{self, Place};
+use crate::session::During;
+use crate::time::Twice;
+
+/// Renders the list.
+pub async fn page(page: &Page, room: &OpenRoom) -> Result<View> {
+    let view = if room.is_stored() { stored(page, room).await? } else { ephemeral(page, room)? };
+    Ok(view.actions(actions::of_list(page, room)))
+}
+
+async fn stored(page: &Page, room: &OpenRoom) -> Result<View> {
+    let before = page.parsed("before")?;
+    let start = start(page, room).await?;
+    let render = |opened: &Opened| row::of_list(page, &opened.message, opened.refusal, None);
+    let slice = match start {
+        Some(start) => scan::forwards(page.bus(), room, start, render).await?,
+        None => scan::backwards(page.bus(), room, before, |opened| Some(render(opened))).await?,
+    };
+
+    let path = room.path("messages");
+    let is_newest = start.is_none() && before.is_none();
+    let has_newer = slice.to <= room.info.head;
+    let body = html! {
+        (toolbar(page, room))
+        div.feed.stack {
+            @if is_newest { (tail::controls(room, &[])?) }
+            (row::table(&slice.rows))
+            @if is_newest && !slice.has_older {
+                (ui::empty("No messages yet", html! {
+                    "Publish one with the button above, or with "
+                    (ui::command(&page.command_line(&["pub", room.subject.as_str(), "hello"])))
+                }))
+            } @else {
+                (ui::empty("No messages in this part of the room", html! { "Try the older or the newer ones." }))
+            }
+            p.buttons.pager {
+                @if !is_newest { a.button href=(path) { "Newest" } }
+                @if has_newer { a.button href=(link(&path, &[("from", &slice.to.to_string())])) { "Newer" } }
+                // The script reveals this link when the tail drops rows.
+                a #older.button hidden[!slice.has_older] href=(link(&path, &[("before", &slice.from.to_string())])) {
+                    "Older"
+                }
+                @if slice.has_older { a.button href=(link(&path, &[("from", "earliest")])) { "Oldest" } }
+            }
+        }
+    };
+
+    let subject = room.subject.as_str();
+    Ok(match is_newest {
+        true => room.view(body).command(&["sub", subject, "--last", &scan::ROWS_MAX.to_string()]),
+        false => {
+            let from = slice.from.max(room.info.floor).to_string();
+            room.view(body).command(&["sub", subject, "--from", &from, "--until-end"])
+        }
+    })
+}
+
+fn ephemeral(page: &Page, room: &OpenRoom) -> Result<View> {
+    let body = html! {
+        div.feed.stack {
+            (tail::controls(room, &[])?)
+            (row::table(&[]))
+            (ui::empty("This room stores no messages", html! {
+                "New messages appear here while this tab is visible, if JavaScript is on. Send one with "
+                (ui::command(&page.command_line(&["pub", room.subject.as_str(), "hello"])))
+            }))
+        }
+    };
+    Ok(room.view(body).command(&["sub", room.subject.as_str()]))
+}
+
+/// The start that the parameter `from` names; `None` for the newest messages.
+async fn start(page: &Page, room: &OpenRoom) -> Result<Option<Start>> {
+    const STEP: &str = "go to a message";
+    let invalid = |why| Failure::usage(format!("{STEP}: {why}")).remedy("go back and correct it");
+    Ok(match page.query("from").map(place::any).transpose().map_err(invalid)? {
+        None | Some(Place::Latest) => None,
+        Some(Place::Sequence(sequence)) if sequence > room.info.head => None,
+        Some(Place::Sequence(sequence)) if sequence > room.info.floor => Some(Start::Sequence(Sequence(sequence))),
+        Some(Place::Earliest | Place::Sequence(_)) => Some(Start::Earliest),
+        Some(Place::Time(moment)) => {
+            let now_ms = page.client().node_time_ms().await.during(STEP)?;
+            Some(Start::TimeMs(moment.resolve(now_ms, &TimeZone::system(), Twice::First).map_err(invalid)?.0))
+        }
+    })
+}
+
+/// The forms above the list: the search, and the jump to a sequence or a time.
+pub fn toolbar(page: &Page, room: &OpenRoom) -> Markup {
+    html! {
+        div.toolbar.finder {
+            @if !page.console.hides_bodies { (search::form(page, room)) }
+            form.toolbar action=(room.path("messages")) {
+                div.field {
+                    label for="from" { "Sequence or time" }
+                    input #from type="text" name="from" value=[page.query("from")] placeholder="4711, 15m or 14:00"
+                        autocomplete="off";
+                }
+                button.button { "Go" }
+            }
+        }
+    }
+}

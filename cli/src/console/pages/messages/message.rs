@@ -1,0 +1,157 @@
+//! One stored message: its body, headers and origin, and its download.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use unibus_client::Received;
+use unibus_client::e2e::Opened;
+
+use super::actions::ERASE;
+use super::format::{Format, Formatted};
+use super::{need_bodies, row};
+use crate::commands::messages::explain::Explanation;
+use crate::console::page::{Page, View, link};
+use crate::console::route;
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::bytes;
+use crate::parse::MessagePlace;
+use crate::session::During;
+use crate::{attachment, stored};
+
+fn place(page: &Page) -> Result<MessagePlace> {
+    Ok(MessagePlace { subject: page.subject()?, sequence: page.parameter("sequence")? })
+}
+
+/// Renders the page of a message.
+pub async fn page(page: Page) -> Result<View> {
+    let place = place(&page)?;
+    let step = format!("read message {place}");
+    let opened = stored::message(page.bus(), &place, &step).await?;
+    let explanation = Explanation::of(page.bus(), &opened, &step).await?;
+    let Opened { message, refusal, .. } = &opened;
+    let subject = place.subject.as_str();
+    let sequence = place.sequence.to_string();
+
+    let body = html! {
+        @if refusal.is_some() {
+            (ui::notice(Tone::Warning, html! {
+                p { strong { "This device cannot read the message" } }
+                p.said { (ui::lines(&explanation.words)) }
+            }))
+        } @else {
+            (content(&page, message))
+        }
+        div.columns {
+            (ui::card("Origin", origin(&opened, &explanation)))
+            (ui::card("Headers", headers(&page, message)))
+        }
+    };
+    let list = format!("rooms/{subject}/messages");
+    let actions = html! {
+        a.button href=(link(&list, &[("before", &place.sequence.saturating_add(1).to_string())])) { "Show in the list" }
+        @if !page.console.hides_bodies {
+            a.button href=(link(&format!("rooms/{subject}/conversation"), &[("reply", &sequence)])) { "Reply" }
+            @if refusal.is_none() { a.button href={ (row::path(message)) "/download" } { "Download" } }
+        }
+        (ERASE.on(&page).with("subject", subject).with("sequence", &sequence).button("Erase"))
+    };
+
+    let view = View { title: format!("Message {sequence}"), ..View::of_room(&place.subject, body) };
+    let view = view.below(subject, list).actions(actions);
+    Ok(match (refusal, message.blob()) {
+        (Some(_), _) => view.command(&["explain", subject, &sequence]),
+        (None, Some(_)) => view.command(&["blob", "get", &place.to_string()]),
+        (None, None) => view.command(&["sub", subject, "--from", &sequence, "--count", "1", "--raw"]),
+    })
+}
+
+fn content(page: &Page, message: &Received) -> Markup {
+    if let Some(file) = message.blob() {
+        return ui::card("File", html! { p { (row::file(page, message, &file)) } });
+    }
+    if page.console.hides_bodies || message.body.is_empty() {
+        return ui::card("Body", html! { p { (ui::body(page, &message.body, 0)) } });
+    }
+
+    let formats = Format::suiting(&message.body);
+    let chosen = formats.iter().find(|format| page.query("as") == Some(format.name())).unwrap_or(&formats[0]);
+    let Formatted { text, is_cut } = chosen.apply(&message.body);
+    let content = html! {
+        div.buttons.formats {
+            @for format in formats {
+                a.button href=(page.url_with(&[("as", format.name())]))
+                    aria-current=[(format == chosen).then_some("true")]
+                { (format.name()) }
+            }
+            span.muted {
+                (bytes(message.body.len() as u64))
+                @if is_cut { ". Only the beginning is shown; the download has all of it." }
+            }
+        }
+        // Browsers drop one line feed at the beginning of the element.
+        pre.content.hex[*chosen == Format::Hex] role="group" aria-label="Body" tabindex="0" { "\n" (ui::lines(&text)) }
+    };
+    ui::card("Body", content)
+}
+
+fn origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -> Markup {
+    let protection = match refusal {
+        Some(refusal) => ui::badge(Tone::Warning, refusal.as_str()),
+        None if message.is_unverified() => ui::badge(Tone::Warning, "from a guest, for whom only the nodes vouch"),
+        None if explanation.was_sealed => ui::badge(Tone::Good, "encrypted, signature verified"),
+        None if explanation.is_signed => ui::badge(Tone::Good, "signature verified"),
+        None => ui::badge(Tone::Neutral, "not signed"),
+    };
+    html! {
+        (ui::facts(&[
+            ("Sender", row::sender(message)),
+            ("Device", html! { code { (message.device) } }),
+            ("Stored", html! { (ui::time(message.time_ms)) span.muted { ", " (ui::ago(message.time_ms)) } }),
+            ("Producer", html! { code { (message.producer) } span.muted { ", number " (message.number) } }),
+            ("Protection", protection),
+        ]))
+        @if refusal.is_none() && !message.is_unverified() {
+            p.help { "The message is " (ui::text(&explanation.words)) "." }
+        }
+    }
+}
+
+fn headers(page: &Page, message: &Received) -> Markup {
+    let rows = html! {
+        @for header in &message.headers {
+            tr {
+                td { span.body { (ui::text(&header.name)) } }
+                td { (ui::body(page, header.value.as_bytes(), usize::MAX)) }
+            }
+        }
+    };
+    html! {
+        @if message.headers.is_empty() {
+            p.muted { "The message has no headers." }
+        } @else {
+            (ui::table("Headers", &["Name", "Value"], rows))
+            p.help { "Headers are never encrypted, so the nodes can read them." }
+        }
+    }
+}
+
+/// Serves the file that a message names, or else its body, as an attachment.
+pub async fn download(page: Page) -> Response {
+    attach(&page).await.unwrap_or_else(|failure| route::failed(&page, &failure))
+}
+
+async fn attach(page: &Page) -> Result<Response> {
+    let place = place(page)?;
+    let step = format!("download {place}");
+    need_bodies(page, &step)?;
+    let message = stored::message(page.bus(), &place, &step).await?.into_message().during(&step)?;
+    if let Some(file) = page.bus().file_of(&message).during(&step)? {
+        return attachment::of_file(file).await.during(&step);
+    }
+    let extension = match Format::suiting(&message.body)[0] {
+        Format::Json => "json",
+        Format::Text => "txt",
+        Format::Hex => "bin",
+    };
+    Ok(attachment::of_bytes(&format!("{}-{}.{extension}", place.subject, place.sequence), message.body))
+}

@@ -1,0 +1,97 @@
+//! The messages of a room: as a list, one by one, and as a conversation.
+//!
+//! - [`scan`] reads stored messages in bounded slices, and [`tail`] streams new ones to the page's script;
+//! - [`list`], [`search`] and [`conversation`] are the pages with many messages, and [`row`] renders each of them;
+//! - [`message`] is the page of one message, and [`mod@format`] has the forms of its body.
+
+mod actions;
+mod conversation;
+mod format;
+mod list;
+mod message;
+mod row;
+mod scan;
+mod search;
+mod tail;
+
+use axum::routing::get;
+use maud::html;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
+
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::exit::{Exit, Failure, Result};
+use crate::output::{bytes, count};
+use crate::session::During;
+pub use actions::ACTIONS;
+
+/// The routes of these pages.
+pub fn routes() -> Routes {
+    Routes::new()
+        .route("/rooms/{subject}/messages", show(messages))
+        .route("/rooms/{subject}/messages/{sequence}", show(message::page))
+        .route("/rooms/{subject}/messages/{sequence}/download", get(message::download))
+        .route("/rooms/{subject}/conversation", show(conversation::page))
+        .route("/rooms/{subject}/tail", get(tail::events))
+}
+
+async fn messages(page: Page) -> Result<View> {
+    let room = OpenRoom::of(&page).await?;
+    match search::Query::of(&page)? {
+        Some(query) => search::page(&page, &room, &query).await,
+        None => list::page(&page, &room).await,
+    }
+}
+
+/// The room that a page is about, as it was when the page was requested.
+struct OpenRoom {
+    subject: Subject,
+    info: Room,
+}
+
+impl OpenRoom {
+    async fn of(page: &Page) -> Result<Self> {
+        let subject = page.subject()?;
+        let info = page.client().room(&subject).await.during(format!("read {subject}"))?;
+        Ok(Self { subject, info })
+    }
+
+    fn is_stored(&self) -> bool {
+        self.info.policy.is_some_and(|policy| policy.persist)
+    }
+
+    /// The link to a page of this room.
+    fn path(&self, page: &str) -> String {
+        format!("rooms/{}/{page}", self.subject)
+    }
+
+    /// A page with the room's tabs and its main facts.
+    fn view(&self, body: maud::Markup) -> View {
+        let policy = self.info.policy.unwrap_or_default();
+        View::of_room(&self.subject, body).summary(html! {
+            @if policy.encrypt {
+                (ui::badge(Tone::Accent, "encrypted"))
+            } @else {
+                (ui::badge(Tone::Neutral, if policy.sign { "signed" } else { "plaintext" }))
+            }
+            " "
+            @if policy.persist {
+                (bytes(self.info.size_bytes)) ", "
+            } @else {
+                (ui::badge(Tone::Neutral, "ephemeral")) " "
+            }
+            (count(self.info.members.into(), "member"))
+        })
+    }
+}
+
+/// Fails if the console hides bodies. `refused` names the page or function that would reveal them.
+fn need_bodies(page: &Page, refused: &str) -> Result<()> {
+    if !page.console.hides_bodies {
+        return Ok(());
+    }
+    let failure = Failure::named("FORBIDDEN", format!("{refused}: the console was started with --no-bodies"));
+    Err(Failure { exit: Exit::Denied, ..failure }.remedy("start a console without that option"))
+}

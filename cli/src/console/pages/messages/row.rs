@@ -1,0 +1,185 @@
+//! A message as a row of a list, or as an entry of a conversation.
+
+use maud::{Markup, html};
+use unibus_client::Received;
+use unibus_client::e2e::Refusal;
+use unibus_proto::limits::HEADER_VALUE_BYTES_MAX;
+use unibus_proto::v1::Blob;
+
+use crate::console::page::{Page, link};
+use crate::console::ui::{self, Tone};
+use crate::envelope::{Envelope, FAILED, LATER, outcome_of};
+use crate::output::bytes;
+use crate::parse::message_place;
+
+/// Characters of a body in a row: about one line of a wide screen.
+const PREVIEW_CHARACTERS: usize = 160;
+/// Characters of a message that is meant to be read in place: in a conversation, or because it is not stored.
+const TEXT_CHARACTERS: usize = 4_000;
+/// Characters of a header's value, a thread's name or a file's name.
+const NAME_CHARACTERS: usize = 80;
+/// Number of headers in the row of a stored message, whose page has all of them.
+const HEADERS_MAX: usize = 3;
+/// Number of files of an agent's message that are listed.
+const FILES_MAX: usize = 32;
+
+/// The link to the page of a stored message.
+pub fn path(message: &Received) -> String {
+    format!("rooms/{}/messages/{}", message.subject, message.sequence.0)
+}
+
+fn stored_at(message: &Received) -> Option<u64> {
+    (!message.ephemeral).then_some(message.sequence.0)
+}
+
+/// The table for rows of messages.
+pub fn table(rows: &[Markup]) -> Markup {
+    let rows = html! { @for row in rows { (row) } };
+    html! { div.messages { (ui::table("Messages", &["#Sequence", "Time", "Sender", "Message"], rows)) } }
+}
+
+/// A row of the [`table`]. An `excerpt` takes the place of the content.
+pub fn of_list(page: &Page, message: &Received, refusal: Option<Refusal>, excerpt: Option<Markup>) -> Markup {
+    let file = message.blob();
+    let (characters_max, headers_max) =
+        if message.ephemeral { (TEXT_CHARACTERS, usize::MAX) } else { (PREVIEW_CHARACTERS, HEADERS_MAX) };
+    html! {
+        tr.whole[message.ephemeral] data-sequence=[stored_at(message)] {
+            td.number { @if message.ephemeral { "–" } @else { a href=(path(message)) { (message.sequence.0) } } }
+            td.muted { (ui::time(message.time_ms)) }
+            td { (sender(message)) }
+            td {
+                p {
+                    @if let Some(refusal) = refusal {
+                        (unreadable(message, refusal))
+                    } @else if let Some(file) = &file {
+                        (self::file(page, message, file))
+                    } @else if let Some(excerpt) = excerpt {
+                        (excerpt)
+                    } @else {
+                        (ui::body(page, message.body.strip_suffix(b"\n").unwrap_or(&message.body), characters_max))
+                    }
+                }
+                @if file.is_none() && !message.headers.is_empty() {
+                    p.headers {
+                        @for header in message.headers.iter().take(headers_max) {
+                            span {
+                                (ui::text(&header.name)) ": " (ui::body(page, header.value.as_bytes(), NAME_CHARACTERS))
+                            }
+                            " "
+                        }
+                        @if message.headers.len() > headers_max { "and " (message.headers.len() - headers_max) " more" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// An entry of a conversation, unless the page shows one `thread` and the message is not in it.
+pub fn of_conversation(
+    page: &Page,
+    message: &Received,
+    refusal: Option<Refusal>,
+    thread: Option<&str>,
+) -> Option<Markup> {
+    let envelope = Envelope::of(message);
+    if thread.is_some_and(|thread| envelope.thread.as_deref() != Some(thread)) {
+        return None;
+    }
+    let conversation = format!("rooms/{}/conversation", message.subject);
+    let sequence = message.sequence.0.to_string();
+    let is_own = *message.user == *page.client().identity().handle.as_str();
+    let reference = match (message.reaction_to(), message.reply_to()) {
+        (Some(other), _) => Some(("reacts to", other.0)),
+        (None, other) => other.map(|other| ("replies to", other.0)),
+    };
+    Some(html! {
+        li.own[is_own] data-sequence=[stored_at(message)] {
+            p.about {
+                strong { (sender(message)) }
+                (ui::time(message.time_ms))
+                @if !message.ephemeral { a href=(path(message)) { "#" (sequence) } }
+                @if let Some((verb, other)) = reference {
+                    span { (verb) " " a href={ "rooms/" (message.subject) "/messages/" (other) } { "#" (other) } }
+                }
+                @if let Some(user) = message.addressee() { span { "to " (name(user)) } }
+                @if let Some(other) = envelope.thread.as_deref().filter(|_| thread.is_none()) {
+                    // A body can name a thread that is too long for a link.
+                    @if other.len() <= HEADER_VALUE_BYTES_MAX {
+                        a.thread href=(link(&conversation, &[("thread", other)])) { "thread " (name(other)) }
+                    }
+                }
+                @match outcome_of(message) {
+                    Some(LATER) => (ui::badge(Tone::Warning, "will answer later")),
+                    Some(FAILED) => (ui::badge(Tone::Bad, "has given up")),
+                    _ => {}
+                }
+                @if !message.ephemeral {
+                    a href=(link(&conversation, &[("thread", thread.unwrap_or_default()), ("reply", &sequence)])) {
+                        "Reply" span.hidden { " to #" (sequence) }
+                    }
+                }
+            }
+            div.bubble { (content(page, message, refusal, &envelope)) }
+        }
+    })
+}
+
+/// The content of a message in a conversation.
+pub fn content(page: &Page, message: &Received, refusal: Option<Refusal>, envelope: &Envelope) -> Markup {
+    if let Some(refusal) = refusal {
+        return unreadable(message, refusal);
+    }
+    if let Some(found) = message.blob() {
+        return file(page, message, &found);
+    }
+    if std::str::from_utf8(&message.body).is_err() {
+        return ui::body(page, &message.body, 0);
+    }
+    html! {
+        p { (ui::body(page, envelope.text.trim_end().as_bytes(), TEXT_CHARACTERS)) }
+        @for id in envelope.files.iter().take(FILES_MAX) {
+            p {
+                (ui::badge(Tone::Accent, "file")) " "
+                @match message_place(id) {
+                    Ok(place) => a href={ "rooms/" (place.subject) "/messages/" (place.sequence) } { (place) },
+                    Err(_) => (name(id)),
+                }
+            }
+        }
+    }
+}
+
+/// The user who has published a message.
+pub fn sender(message: &Received) -> Markup {
+    html! { (ui::text(&message.user)) @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) } }
+}
+
+/// A stored file, with the link that downloads it.
+pub fn file(page: &Page, message: &Received, file: &Blob) -> Markup {
+    html! {
+        (ui::badge(Tone::Accent, "file")) " "
+        @if page.console.hides_bodies {
+            span.muted { "hidden" }
+        } @else if message.ephemeral {
+            (name(&file.name))
+        } @else {
+            a href={ (path(message)) "/download" } { @if file.name.is_empty() { "unnamed" } (name(&file.name)) }
+        }
+        span.muted { ", " (bytes(file.size)) }
+    }
+}
+
+fn unreadable(message: &Received, refusal: Refusal) -> Markup {
+    html! {
+        (ui::badge(Tone::Warning, "cannot be read")) " "
+        @if message.ephemeral { (refusal) } @else { a href=(path(message)) { (refusal) } }
+    }
+}
+
+/// A name that a stranger has chosen, cut to a length that fits a line.
+pub fn name(name: &str) -> Markup {
+    let end = name.char_indices().nth(NAME_CHARACTERS).map(|(end, _)| end);
+    html! { (ui::text(&name[..end.unwrap_or(name.len())])) @if end.is_some() { "…" } }
+}

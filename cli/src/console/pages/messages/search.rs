@@ -1,0 +1,207 @@
+//! Search in the messages of a room, from the newest one back. Each request decrypts and searches one slice, and links
+//! to the next; the script follows these links until the user cancels.
+
+use std::ops::Range;
+
+use maud::{Markup, html};
+use unibus_client::Received;
+use unibus_client::e2e::Opened;
+
+use super::{OpenRoom, actions, list, need_bodies, row, scan};
+use crate::console::page::{Page, View, link};
+use crate::console::ui;
+use crate::exit::{Failure, Result};
+use crate::output::{count, thousands};
+
+/// Characters that an excerpt shows before a match, and after it.
+const CHARACTERS_BEFORE: usize = 30;
+const CHARACTERS_AFTER: usize = 120;
+
+/// The part of messages that is searched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    Content,
+    Headers,
+    Sender,
+    /// The names of files. Without a text, every file matches.
+    Files,
+}
+
+/// Each scope with its value in URLs and its label.
+const SCOPES: [(Scope, &str, &str); 5] = [
+    (Scope::All, "", "Content and headers"),
+    (Scope::Content, "content", "Content"),
+    (Scope::Headers, "headers", "Headers"),
+    (Scope::Sender, "sender", "Sender"),
+    (Scope::Files, "files", "File names"),
+];
+
+/// A search for a text, in upper or lower case.
+pub struct Query {
+    /// In lower case.
+    text: String,
+    scope: Scope,
+}
+
+impl Query {
+    /// The search that a page asks for, if any.
+    pub fn of(page: &Page) -> Result<Option<Self>> {
+        let text = lower_case(page.query("q").unwrap_or_default());
+        let found = page.query("in").unwrap_or_default();
+        let Some(&(scope, ..)) = SCOPES.iter().find(|(_, value, _)| *value == found) else {
+            let message = format!("search: found in={found:?}, expected content, headers, sender or files");
+            return Err(Failure::usage(message).remedy("go back and choose from the list"));
+        };
+        Ok((!text.is_empty() || scope == Scope::Files).then_some(Self { text, scope }))
+    }
+
+    /// An excerpt around the first match in a message.
+    fn excerpt(&self, message: &Received) -> Option<Markup> {
+        let content = || match message.blob() {
+            Some(file) => self.excerpt_of(&file.name),
+            None => self.excerpt_of(&String::from_utf8_lossy(&message.body)),
+        };
+        let headers = || {
+            // A header is found as it is shown, and as `pub --header` takes it.
+            let forms = message.headers.iter().flat_map(|header| [": ", ":"].map(|colon| (header, colon)));
+            forms
+                .into_iter()
+                .find_map(|(header, colon)| self.excerpt_of(&format!("{}{colon}{}", header.name, header.value)))
+        };
+        match self.scope {
+            Scope::All => content().or_else(headers),
+            Scope::Content => content(),
+            Scope::Headers => headers(),
+            Scope::Sender => self.excerpt_of(&message.user),
+            Scope::Files => self.excerpt_of(&message.blob()?.name),
+        }
+    }
+
+    fn excerpt_of(&self, text: &str) -> Option<Markup> {
+        let Range { start, end } = find(text, &self.text)?;
+        let from = text[..start].char_indices().nth_back(CHARACTERS_BEFORE).map_or(0, |(from, _)| from);
+        let to = text[end..].char_indices().nth(CHARACTERS_AFTER).map_or(text.len(), |(length, _)| end + length);
+        Some(html! {
+            span.body {
+                @if from > 0 { "…" }
+                (ui::lines(&text[from..start])) mark { (ui::lines(&text[start..end])) } (ui::lines(&text[end..to]))
+                @if to < text.len() { "…" }
+            }
+        })
+    }
+}
+
+/// Converts each character by itself, so that a part of a text converts as it does within the text.
+fn lower_case(text: &str) -> String {
+    if text.is_ascii() {
+        return text.to_ascii_lowercase();
+    }
+    // Both small sigmas have the same capital letter.
+    text.chars().flat_map(char::to_lowercase).map(|letter| if letter == 'ς' { 'σ' } else { letter }).collect()
+}
+
+/// The bytes of `text` that are `wanted` in lower case.
+fn find(text: &str, wanted: &str) -> Option<Range<usize>> {
+    let start = lower_case(text).find(wanted)?;
+    // Some characters change their length with their case.
+    let original = |offset: usize| {
+        let mut converted = 0;
+        let found = text.char_indices().find(|(_, character)| {
+            let is_reached = converted >= offset;
+            converted += character.to_lowercase().map(char::len_utf8).sum::<usize>();
+            is_reached
+        });
+        found.map_or(text.len(), |(index, _)| index)
+    };
+    Some(original(start)..original(start + wanted.len()))
+}
+
+/// The form that starts a search.
+pub fn form(page: &Page, room: &OpenRoom) -> Markup {
+    let chosen = page.query("in").unwrap_or_default();
+    html! {
+        form.toolbar.grow role="search" action=(room.path("messages")) {
+            div.field.grow {
+                label for="q" { "Search" }
+                input #q type="search" name="q" value=[page.query("q")] autocomplete="off"
+                    placeholder="Text in upper or lower case";
+            }
+            div.field {
+                label for="in" { "In" }
+                select id="in" name="in" {
+                    @for (_, value, label) in SCOPES { option value=(value) selected[value == chosen] { (label) } }
+                }
+            }
+            button.button { "Search" }
+            a.button href=(link(&room.path("messages"), &[("in", "files")])) { "All files" }
+        }
+    }
+}
+
+/// Searches one slice, and renders its matches with the progress of the whole search.
+pub async fn page(page: &Page, room: &OpenRoom, query: &Query) -> Result<View> {
+    let step = format!("search in {}", room.subject);
+    need_bodies(page, &step)?;
+    if !room.is_stored() {
+        return Err(Failure::usage(format!("{step}: the room is ephemeral, and stores no messages"))
+            .remedy("open the room's messages without a search to see new ones arrive"));
+    }
+    let render = |Opened { message, refusal, .. }: &Opened| {
+        let excerpt = query.excerpt(message)?;
+        Some(row::of_list(page, message, *refusal, (query.scope != Scope::Sender).then_some(excerpt)))
+    };
+    let slice = scan::backwards(page.bus(), room, page.parsed("before")?, render).await?;
+
+    // The link to the next slice carries the totals.
+    let found = page.parsed::<u64>("found")?.unwrap_or(0).saturating_add(slice.rows.len() as u64);
+    let unreadable = page.parsed::<u64>("unreadable")?.unwrap_or(0).saturating_add(slice.unreadable);
+    let next = page.url_with(&[
+        ("before", &slice.from.to_string()),
+        ("found", &found.to_string()),
+        ("unreadable", &unreadable.to_string()),
+    ]);
+    let entries = (room.info.head + 1).saturating_sub(room.info.floor).max(1);
+    let percent = (room.info.head + 1).saturating_sub(slice.from).saturating_mul(100) / entries;
+
+    let body = html! {
+        (list::toolbar(page, room))
+        div.feed.stack {
+            div #search.buttons {
+                p role="status" {
+                    @if slice.has_older {
+                        progress max="100" value=(percent) aria-label="Searched part of the room" {}
+                        "Searched " (percent) "% of the room, back to sequence " (thousands(slice.from)) ". "
+                    } @else {
+                        "Searched the whole room. "
+                    }
+                    strong { "Found " (count(found, "message")) "." }
+                    @if unreadable > 0 {
+                        " This device cannot read the content of " (count(unreadable, "message")) "."
+                    }
+                }
+                @if slice.has_older { a.button rel="next" href=(next) { "Continue" } }
+                button.button hidden { "Cancel" }
+                a.button href=(room.path("messages")) { "Close search" }
+            }
+            (row::table(&slice.rows))
+            p.help { "Bodies are searched as they were sent, with any JSON escapes. Files are found by name only." }
+        }
+    };
+    Ok(room.view(body).actions(actions::of_list(page, room)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_match_is_found_in_any_case_and_located_in_the_original() {
+        let matched = |text: &'static str, wanted| find(text, &lower_case(wanted)).map(|range| &text[range]);
+        assert_eq!(matched("Disk FULL on n2", "full"), Some("FULL"));
+        assert_eq!(matched("İİ Größe", "GRÖ"), Some("Grö"));
+        assert_eq!(matched("aİb", "i"), Some("İ"));
+        assert_eq!(matched("ΟΔΟΣ", "οδος"), Some("ΟΔΟΣ"));
+        assert_eq!(matched("disk", "full"), None);
+    }
+}

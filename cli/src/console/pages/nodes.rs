@@ -1,0 +1,192 @@
+//! The nodes: their state, links, Raft groups and connected users, and their maintenance.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use unibus_proto::v1::{GetStatusResponse, NodeStatus};
+
+use super::map::state;
+use crate::commands::cluster::cert::days_left;
+use crate::commands::cluster::status;
+use crate::commands::cluster::top::Frame;
+use crate::console::action::{Action, Effect, Field};
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::{bytes, count, thousands};
+use crate::time::human;
+
+/// Number of connected users that are listed.
+const USERS_MAX: usize = 50;
+const NODE: Field = Field::argument("node", "Node");
+
+const DRAIN: Action = Action {
+    name: "node-drain",
+    label: "Drain node",
+    help: "Moves the node's leaderships to the other nodes, so that it can be stopped without a pause for clients.",
+    words: &["node", "drain"],
+    fields: &[NODE],
+    ..Action::DEFAULT
+};
+const UNDRAIN: Action = Action {
+    name: "node-undrain",
+    label: "Undrain node",
+    help: "Lets a drained node lead again, once it has caught up.",
+    words: &["node", "undrain"],
+    fields: &[NODE],
+    ..Action::DEFAULT
+};
+const REPLACE: Action = Action {
+    name: "node-replace",
+    label: "Replace node",
+    help: "Copies the data to a new node and removes the old one for good. The new node must be running and waiting \
+           to join: prepare it with `unibus-node plan --add`.",
+    words: &["node", "replace", "--no-wait"],
+    fields: &[NODE, Field::option("with", "New node").required(true).example("n4")],
+    effect: Effect::Destroys,
+    ..Action::DEFAULT
+};
+const VERIFY: Action = Action {
+    name: "verify",
+    label: "Verify replicas",
+    help: "Checks that all nodes hold the same data.",
+    words: &["verify"],
+    effect: Effect::Reads,
+    ..Action::DEFAULT
+};
+
+/// The actions on nodes.
+pub const ACTIONS: &[&Action] = &[&DRAIN, &UNDRAIN, &REPLACE, &VERIFY];
+
+/// The route of the page.
+pub fn routes() -> Routes {
+    Routes::new().route("/nodes", show(nodes))
+}
+
+async fn nodes(page: Page) -> Result<View> {
+    let monitor = &page.console.monitor;
+    let activity = monitor.activity();
+    let body = html! {
+        div #nodes data-live {
+            @if let Some(observed) = monitor.health().status {
+                @let status = &observed.value;
+                div.cards { @for node in &status.nodes { (card(&page, status, node)) } }
+                p.help { "Measured " (ui::ago(observed.at_ms)) "." }
+                @if !status.problems.is_empty() {
+                    (ui::card("Problems", html! {
+                        ul { @for problem in &status.problems { li { (ui::text(problem)) } } }
+                    }))
+                }
+                div.columns {
+                    (ui::card("Links", links(status)))
+                    (ui::card("Connected users", users(activity.as_ref().map(|activity| &activity.value))))
+                }
+                (ui::card("Raft groups", groups(status)))
+            } @else {
+                (ui::empty("No node has answered yet", html! {
+                    "Check the addresses of the profile: " (ui::command(&page.command_line(&["profile", "show"])))
+                }))
+            }
+        }
+        p.terminal {
+            "For a bug report, collect diagnostics without secrets: "
+            (ui::command(&page.command_line(&["support-bundle"])))
+        }
+    };
+    let view = View::new("Nodes", body).summary("The cluster works while a majority of its nodes is up.");
+    Ok(view.actions(VERIFY.on(&page).button(VERIFY.label)).command(&["status", "--groups"]).live())
+}
+
+fn card(page: &Page, status: &GetStatusResponse, node: &NodeStatus) -> Markup {
+    let is_drained = page.console.monitor.is_drained(node);
+    let (tone, word) = state(node);
+    let mut facts = vec![("Address", ui::text(&node.client_address))];
+    if node.reachable {
+        let (leads, lag) = status::leads_and_lag(status, node);
+        facts.extend([
+            ("Leads", html! { (count(leads as u64, "Raft group")) }),
+            ("Lag", html! { (thousands(lag)) @if lag == 1 { " log entry" } @else { " log entries" } }),
+            ("Disk", disk(node)),
+            ("Last fsync", html! { (human(Duration::from_micros(node.last_fsync_us))) }),
+            ("Up for", html! { (ui::rough(node.uptime_ms)) }),
+            ("Version", ui::text(&node.version)),
+        ]);
+        let days = node.certificates.iter().map(days_left).min();
+        facts.extend(days.map(|days| ("Certificates", html! { "valid for " (count(days, "more day")) })));
+    } else {
+        let last_seen = page.console.monitor.last_seen_ms(node);
+        facts.push(("Last seen", last_seen.map_or_else(|| html! { "before the console started" }, ui::ago)));
+    }
+    html! {
+        section.card {
+            h2 {
+                (ui::text(&node.name)) " " (ui::badge(tone, word))
+                @if is_drained { " " (ui::badge(Tone::Warning, "drained")) }
+            }
+            @for reason in node.not_ready.iter().chain([&node.disk_full]).filter(|reason| !reason.is_empty()) {
+                (ui::notice(Tone::Warning, ui::text(reason)))
+            }
+            (ui::facts(&facts))
+            div.buttons {
+                @if is_drained {
+                    (UNDRAIN.on(page).with("node", &node.name).button("Undrain"))
+                } @else {
+                    (DRAIN.on(page).with("node", &node.name).button("Drain"))
+                }
+                (REPLACE.on(page).with("node", &node.name).button("Replace"))
+            }
+        }
+    }
+}
+
+/// The use of a node's disk.
+pub fn disk(node: &NodeStatus) -> Markup {
+    html! { (bytes(node.disk_used_bytes)) " used, " (bytes(node.disk_free_bytes)) " free" }
+}
+
+fn text_rows(rows: &[Vec<String>], columns: &[&str]) -> Markup {
+    html! {
+        @for row in rows {
+            tr {
+                @for (cell, column) in row.iter().zip(columns) {
+                    td.number[column.starts_with('#')] { (ui::text(cell)) }
+                }
+            }
+        }
+    }
+}
+
+fn links(status: &GetStatusResponse) -> Markup {
+    let columns = ["Between", "#Round trip", "#Packets lost"];
+    let rows = status::link_rows(status);
+    html! {
+        @if rows.is_empty() {
+            (ui::empty("No links", html! { "Links appear when two nodes are up." }))
+        } @else {
+            (ui::table("Links", &columns, text_rows(&rows, &columns)))
+            p.help { "A message is acknowledged after one round trip between its leader and the nearest other node." }
+        }
+    }
+}
+
+fn users(frame: Option<&Frame>) -> Markup {
+    let columns = ["User", "#Connections", "#Subscriptions", "At nodes"];
+    let rows = frame.map(|frame| frame.user_rows(USERS_MAX)).unwrap_or_default();
+    html! {
+        @if rows.is_empty() {
+            (ui::empty("No users to show", html! { "Only admins of the cluster see who is connected." }))
+        } @else {
+            (ui::table("Connected users", &columns, text_rows(&rows, &columns)))
+        }
+    }
+}
+
+fn groups(status: &GetStatusResponse) -> Markup {
+    let columns =
+        ["Group", "Leader", "#Term", "#Committed", "#Applied on each node", "#Rooms", "Replicas", "#Snapshot"];
+    html! {
+        (ui::table("Raft groups", &columns, text_rows(&status::group_rows(status), &columns)))
+        p.help { "The group meta holds users and the list of rooms. Each other group is a shard with some rooms." }
+    }
+}

@@ -1,0 +1,101 @@
+//! Users, grants, rooms, members, schedules and consumers as a file: `export` and `apply`.
+
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use maud::html;
+use unibus_proto::code::ErrorCode;
+
+use crate::console::action::{Action, Field, PLAN, Values};
+use crate::console::command::{Command, Outcome};
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, failed, show};
+use crate::console::ui;
+use crate::embedded::Question;
+use crate::exit::{Failure, Result};
+
+/// The reason why `--no-bodies` forbids an export.
+const HAS_BODIES: &str = "the file can contain the bodies of schedules, and the console was started with --no-bodies";
+
+const REMOVE: Field = Field::option("remove", "Also remove what the file does not list")
+    .example("members,grants")
+    .help("Any of users, grants, rooms, members, consumers, messages and schedules, separated by commas.")
+    .advanced();
+const REINSTATE: Field =
+    Field::option("reinstate", "Restore the access of these revoked users").example("bob").advanced();
+
+const APPLY: Action = Action {
+    name: "apply",
+    label: "Apply",
+    help: "Updates the cluster to match the file. A dry run shows the changes before you confirm them.",
+    words: &["apply"],
+    fields: &[
+        Field::text("file", "Content of the file").required(true).example("[rooms.\"ops.log\"]\nretain_age = \"7d\""),
+        REMOVE,
+        REINSTATE,
+        PLAN,
+    ],
+    confirm: Some(confirm),
+    has_dry_run: true,
+    ..Action::DEFAULT
+};
+const APPLY_FILE: Action = Action {
+    name: "apply-file",
+    label: "Apply file",
+    fields: &[Field::file("file", "File"), REMOVE, REINSTATE, PLAN],
+    ..APPLY
+};
+
+/// The actions on the file.
+pub const ACTIONS: &[&Action] = &[&APPLY, &APPLY_FILE];
+
+/// The routes of the page and the download.
+pub fn routes() -> Routes {
+    Routes::new().route("/organization", show(organization)).route("/organization/export", get(export))
+}
+
+fn confirm(_: &Values) -> Question {
+    Question {
+        consequence: "the changes of the dry run will be made (+ adds, ~ changes, - removes)".into(),
+        name: "apply".into(),
+    }
+}
+
+async fn organization(page: Page) -> Result<View> {
+    let export = html! {
+        p {
+            "Only admins of the cluster can export. The file lists users, grants, the rooms that you may read with \
+             their members and schedules, and your consumers. It omits messages, keys, the policy against \
+             plaintext, and the bodies of encrypted schedules unless they are empty."
+        }
+        @if page.console.hides_bodies {
+            p.muted { "There is no download: " (HAS_BODIES) "." }
+        } @else {
+            div.buttons { a.button href="organization/export" { "Download org.toml" } }
+        }
+    };
+    let apply = html! {
+        p { (APPLY.help) " Things that the file does not list are kept." }
+        div.buttons { (APPLY_FILE.on(&page).with(PLAN.name, "").button("Upload a file")) }
+        (APPLY.on(&page).with(PLAN.name, "").inline())
+    };
+    let body = html! { div.stack.narrow { (ui::card("Export", export)) (ui::card("Apply", apply)) } };
+    let view = View::new("Export and apply", body).below("Rooms", "rooms");
+    Ok(view.summary("Keep the cluster's users, rights and rooms in a TOML file.").command(&["export"]))
+}
+
+async fn export(page: Page) -> Response {
+    if page.console.hides_bodies {
+        let refusal = Failure::of_code(ErrorCode::Forbidden, format!("export: {HAS_BODIES}"));
+        return failed(&page, &refusal.remedy(page.command_line(&["export"])));
+    }
+    let Outcome { transcript, ended, .. } = Command::new(&["export"]).start(page.client(), &page.console.global).await;
+    let headers = [
+        (header::CONTENT_TYPE, "application/toml"),
+        (header::CONTENT_DISPOSITION, "attachment; filename=\"org.toml\""),
+    ];
+    match ended {
+        Ok(_) => (headers, transcript.data.join("\n") + "\n").into_response(),
+        Err(failure) => failed(&page, &failure),
+    }
+}

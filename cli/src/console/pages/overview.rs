@@ -1,0 +1,141 @@
+//! The overview: charts, the map of the nodes, and the busiest rooms and consumers.
+
+use std::cmp::Reverse;
+
+use axum::response::Html;
+use axum::routing::get;
+use maud::{Markup, html};
+use unibus_proto::v1::GetStatusResponse;
+
+use super::map::map;
+use super::nodes::disk;
+use crate::commands::cluster::status::headline;
+use crate::commands::cluster::top::{Frame, per_second, waiting};
+use crate::console::chart::chart;
+use crate::console::layout;
+use crate::console::monitor::Observed;
+use crate::console::page::{Page, View};
+use crate::console::route::{Routes, show};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::output::{bytes, thousands};
+
+/// Number of rooms, and of consumers, on the overview.
+const ROWS: usize = 4;
+
+/// The routes of the overview, and of the health that every other page shows.
+pub fn routes() -> Routes {
+    let health = |page: Page| async move { Html(layout::live_parts(&page).into_string()) };
+    Routes::new().route("/overview", show(overview)).route("/health", get(health))
+}
+
+async fn overview(page: Page) -> Result<View> {
+    let monitor = &page.console.monitor;
+    let status = monitor.health().status;
+    let activity = monitor.activity();
+    let charts = monitor.charts();
+    let rate = |rate: Option<f64>| rate.map_or_else(|| "–".into(), |rate| format!("{}/s", per_second(Some(rate))));
+    let amount = |amount: Option<f64>| amount.map_or_else(|| "–".into(), |amount| thousands(amount as u64));
+    let millis = |time: Option<f64>| time.map_or_else(|| "–".into(), |time| format!("{time:.1} ms"));
+
+    let body = html! {
+        div #charts.figures data-live {
+            (chart("Published", "Messages stored by the cluster", &charts.published, rate))
+            (chart("Delivered", "Messages handed to clients", &charts.delivered, rate))
+            (chart("Backlog", "Messages waiting for a worker", &charts.backlog, amount))
+            (chart("Disk sync", "Last fsync of the slowest node", &charts.fsync, millis))
+        }
+        div #cluster.columns data-live {
+            @if let Some(status) = &status {
+                (ui::card("Nodes and round trips", map(&status.value)))
+                (ui::card("Disks", disks(status)))
+            }
+        }
+        div #activity.columns data-live {
+            @if let Some(activity) = &activity {
+                (ui::card("Busiest rooms", html! { (rooms(&activity.value)) (age(activity)) }))
+                (ui::card("Consumers with the most to do", html! { (consumers(&activity.value)) (age(activity)) }))
+            }
+        }
+    };
+    let summary = html! {
+        span #headline data-live { (status.map_or_else(|| "Waiting for a node".into(), |it| headline(&it.value))) }
+    };
+    Ok(View::new("Overview", body).summary(summary).command(&["top"]).live())
+}
+
+fn age<T>(observed: &Observed<T>) -> Markup {
+    html! { p.help { "Measured " (ui::ago(observed.at_ms)) "." } }
+}
+
+fn disks(status: &Observed<GetStatusResponse>) -> Markup {
+    let rows = html! {
+        @for node in &status.value.nodes {
+            tr {
+                td { a href="nodes" { (ui::text(&node.name)) } }
+                @if node.reachable {
+                    td {
+                        @let total = node.disk_used_bytes.saturating_add(node.disk_free_bytes);
+                        progress value=(node.disk_used_bytes) max=(total.max(1)) aria-hidden="true" {}
+                        (disk(node))
+                    }
+                    td.number { (thousands(node.subscriptions)) }
+                } @else {
+                    td colspan="2" { (ui::badge(Tone::Bad, "unreachable")) }
+                }
+            }
+        }
+    };
+    html! {
+        (ui::table("Disks", &["Node", "Data directory", "#Subscriptions"], rows))
+        p.help { "Every node holds all data, so the fullest disk is the limit. Measured " (ui::ago(status.at_ms)) "." }
+    }
+}
+
+fn rooms(frame: &Frame) -> Markup {
+    if frame.rooms.is_empty() {
+        return ui::empty(
+            "No rooms yet",
+            html! { "Messages live in rooms. " a href="rooms" { "Create the first one." } },
+        );
+    }
+    let rows = html! {
+        @for (room, rate) in frame.rooms.iter().take(ROWS) {
+            tr {
+                td { a href={ "rooms/" (room.subject) "/messages" } { (ui::text(&room.subject)) } }
+                td.number { (per_second(*rate)) }
+                td.number { (bytes(room.size_bytes)) }
+            }
+        }
+    };
+    html! {
+        (ui::table("Busiest rooms", &["Room", "#Messages/s", "#Size"], rows))
+        @if frame.has_more_rooms {
+            p.help { "Only the first " (thousands(frame.rooms.len() as u64)) " rooms are compared." }
+        }
+    }
+}
+
+fn consumers(frame: &Frame) -> Markup {
+    let mut consumers: Vec<_> = frame.consumers.iter().flatten().collect();
+    if consumers.is_empty() {
+        let next = html! { "A consumer shares a room's messages among workers. " a href="consumers" { "Create one." } };
+        return ui::empty("No consumers yet", next);
+    }
+    consumers.sort_by_key(|consumer| Reverse((consumer.dead > 0, waiting(consumer))));
+    let rows = html! {
+        @for consumer in consumers.into_iter().take(ROWS) {
+            tr {
+                td {
+                    a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.name)) }
+                    span.muted { " of " (ui::text(&consumer.subject)) }
+                }
+                td.number { (thousands(waiting(consumer))) }
+                td.number {
+                    @if consumer.dead == 0 { "0" } @else { (ui::badge(Tone::Bad, &thousands(consumer.dead.into()))) }
+                }
+            }
+        }
+    };
+    ui::table("Consumers with the most to do", &["Consumer", "#Backlog", "#Dead letters"], rows)
+}

@@ -1,0 +1,98 @@
+//! Invitations. The nodes do not have their tokens, so a token appears only in the result of inviting.
+
+use maud::{Markup, html};
+
+use super::shown::{SHOWN, same_invitation};
+use super::{ROWS_MAX, is_admin, me, user_link, view};
+use crate::commands::people::invitation::{self, Listed};
+use crate::commands::rooms::room::role_name;
+use crate::console::action::{Action, Field};
+use crate::console::page::{Page, View};
+use crate::console::pages::paging::paged;
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+
+const SUMMARY: &str = "An invitation lets one person join the cluster and some rooms, once.";
+
+pub const ROOMS: Field = Field::option("room", "Rooms")
+    .repeated()
+    .example("team.chat\nops.alerts:reader")
+    .help("One on each line, with :reader or :admin for another role than member. You must be an admin of each.");
+
+pub const INVITE: Action = Action {
+    name: "user-invite",
+    label: "Invite user",
+    help: "Shows a token with which a new user joins. Whoever has it can become this user, so send it privately.",
+    words: &["user", "invite"],
+    fields: &[
+        Field::argument("handle", "Name")
+            .example("bob")
+            .help("Lowercase letters, digits, dots, dashes and underscores."),
+        ROOMS,
+        Field::option("expires", "Valid for").example("24h").help("At most 30d."),
+        Field::flag("new-clients-only", "All members of these rooms have upgraded")
+            .help("Clients of version 0.1 refuse an encrypted room once somebody has joined it by invitation.")
+            .advanced(),
+    ],
+    next: Some(|_| "invitations".into()),
+    shows_bodies: true,
+    ..Action::DEFAULT
+};
+pub const WITHDRAW: Action = Action {
+    name: "invitation-withdraw",
+    label: "Withdraw invitation",
+    help: "The token stops working. You can invite the user again.",
+    words: &["user", "invitation", "withdraw"],
+    fields: &[Field::argument("handle", "User")],
+    verify: Some(same_invitation),
+    ..Action::DEFAULT
+};
+
+pub async fn invitations(page: Page) -> Result<View> {
+    if !is_admin(&me(&page).await?) {
+        let next = html! { "Ask an admin to run " (ui::command("unibusctl user invite NAME")) };
+        return Ok(view(SUMMARY, ui::empty("Only admins of the cluster can invite users", next)));
+    }
+    let mut all = invitation::listed(page.client()).await?;
+    all.sort_by_key(|listed| listed.accepted_ms.is_some());
+    let (shown, pager) = paged(&page, &all, ROWS_MAX)?;
+
+    let columns = ["User", "State", "Rooms", "Invited by", "Expires", "Actions"];
+    let body = html! {
+        @if shown.is_empty() {
+            (ui::empty("No invitations", html! {
+                "Invite a user, who then runs " (ui::command("unibusctl join")) " and pastes the token."
+            }))
+        } @else {
+            (ui::table("Invitations", &columns, html! { @for listed in shown { (row(&page, listed)) } }))
+            p.help { "The nodes do not keep tokens. To replace a lost one, invite the same name again." }
+        }
+        (pager)
+    };
+    Ok(view(SUMMARY, body).actions(INVITE.on(&page).primary()).command(&["user", "invitation", "list"]))
+}
+
+fn row(page: &Page, listed: &Listed) -> Markup {
+    let Listed { invitation, rooms, state, accepted_ms } = listed;
+    let tone = match *state {
+        "open" => Tone::Accent,
+        "used" => Tone::Good,
+        _ => Tone::Neutral,
+    };
+    let withdraw = WITHDRAW.on(page).with("handle", &invitation.user).with(SHOWN, invitation.expires_ms);
+    html! {
+        tr {
+            td { @if accepted_ms.is_some() { (user_link(&invitation.user)) } @else { (ui::text(&invitation.user)) } }
+            td { (ui::badge(tone, state)) @if let Some(ms) = accepted_ms { " " (ui::ago(*ms)) } }
+            td {
+                @for room in rooms { p { (ui::text(&room.subject)) " " span.muted { (role_name(room.role())) } } }
+                @if rooms.is_empty() { span.muted { "none" } }
+            }
+            td { (user_link(&invitation.actor_user)) }
+            td { @if accepted_ms.is_none() { (ui::ago(invitation.expires_ms)) } }
+            td { div.buttons {
+                @if accepted_ms.is_none() { (withdraw.button("Withdraw")) }
+            } }
+        }
+    }
+}

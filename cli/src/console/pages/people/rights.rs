@@ -1,0 +1,203 @@
+//! Grants, the check of one right, and the policy for plaintext rooms.
+
+use clap::ValueEnum;
+use maud::{Markup, html};
+use unibus_client::Client;
+use unibus_proto::id::Handle;
+use unibus_proto::principal::Principal;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{PrincipalGrants, User};
+
+use super::shown::{SHOWN, same_exceptions};
+use super::{ROWS_MAX, is_admin, me, user_link, view};
+use crate::args::RightArg;
+use crate::commands::cluster::policy;
+use crate::commands::people::grant;
+use crate::console::action::{Action, Field};
+use crate::console::page::{Page, View};
+use crate::console::pages::paging::paged;
+use crate::console::ui::{self, Tone};
+use crate::exit::{Failure, Result};
+use crate::session::During;
+
+const GRANT: &[Field] = &[
+    Field::argument("principal", "To").help("A user, or @member or @admin for all users with that role."),
+    Field::argument("rights", "Rights")
+        .example("publish,subscribe")
+        .help("Separated by commas: publish, subscribe, create, manage, backup."),
+    Field::argument("filter", "On rooms")
+        .example("ops.>")
+        .help("* matches one part of a name, and a final > the rest."),
+];
+
+pub const ADD: Action = Action {
+    name: "grant-add",
+    label: "Add grant",
+    help: "Gives rights on all rooms that match a filter, including later ones. A grant lets nobody read an \
+           encrypted room.",
+    words: &["grant", "add"],
+    fields: GRANT,
+    ..Action::DEFAULT
+};
+pub const REMOVE: Action = Action {
+    name: "grant-remove",
+    label: "Remove grant",
+    help: "Takes the rights away, and closes the open streams that depend on them.",
+    words: &["grant", "remove"],
+    fields: GRANT,
+    ..Action::DEFAULT
+};
+pub const ALLOW_PLAINTEXT: Action = Action {
+    name: "plaintext-allow",
+    label: "Allow plaintext rooms",
+    help: "Lets users create rooms whose messages the nodes can read.",
+    words: &["policy", "plaintext", "allow"],
+    ..Action::DEFAULT
+};
+pub const FORBID_PLAINTEXT: Action = Action {
+    name: "plaintext-forbid",
+    label: "Forbid plaintext rooms",
+    help: "Makes the nodes refuse new plaintext rooms, also those of admins. Existing ones keep working.",
+    words: &["policy", "plaintext", "forbid"],
+    fields: &[Field::option("except", "Exceptions")
+        .repeated()
+        .example("metrics.>")
+        .help("One filter on each line. They replace all earlier exceptions.")],
+    verify: Some(same_exceptions),
+    ..Action::DEFAULT
+};
+
+pub async fn rights(page: Page) -> Result<View> {
+    let client = page.client();
+    let me = me(&page).await?;
+    let may_manage = is_admin(&me);
+    let found = match may_manage {
+        true => client.list_grants(None).await.during("list grants")?,
+        false => grants_of(client, &me, &client.identity().handle).await?,
+    };
+    let grants = html! {
+        (table(&page, &found, |_| may_manage)?)
+        @if !may_manage { p.help { "Only admins of the cluster can list the grants of other users." } }
+    };
+    let answer = answer(&page).await.unwrap_or_else(|failure| ui::failure(&failure));
+    let plaintext = plaintext(&page, may_manage).await.unwrap_or_else(|failure| ui::failure(&failure));
+
+    let body = html! {
+        (ui::card("Check a right", html! { (question(&page, may_manage)) (answer) }))
+        (ui::card("Grants", grants))
+        (ui::card("Plaintext rooms", plaintext))
+    };
+    let view =
+        view("Members of a room have the rights of their role there. Grants give rights on many rooms at once.", body);
+    Ok(match may_manage {
+        true => view.actions(ADD.on(&page).primary()).command(&["grant", "list"]),
+        false => view.command(&["grant", "list", &me.handle]),
+    })
+}
+
+/// The grants to a user, and those to the user's role.
+pub async fn grants_of(client: &Client, user: &User, handle: &Handle) -> Result<Vec<PrincipalGrants>> {
+    let mut found = Vec::new();
+    for principal in [Principal::User(handle.clone()), Principal::Role(user.role())] {
+        found.extend(client.list_grants(Some(&principal)).await.during(format!("list the grants of {principal}"))?);
+    }
+    Ok(found)
+}
+
+/// A page of grants. Those of the principals that `may_remove` selects have a button.
+pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -> bool) -> Result<Markup> {
+    let all: Vec<_> = found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))).collect();
+    if all.is_empty() {
+        return Ok(ui::empty(
+            "No grants",
+            html! { "Without a grant, a user's rights on a room come from membership." },
+        ));
+    }
+    let (shown, pager) = paged(page, &all, ROWS_MAX)?;
+    let rows = html! {
+        @for (principal, grant) in shown {
+            @let rights = grant::names(grant);
+            @let remove = REMOVE.on(page).with("principal", principal).with("filter", &grant.filter);
+            tr {
+                td { @if principal.starts_with('@') { (ui::text(principal)) } @else { (user_link(principal)) } }
+                td { @for right in &rights { (ui::badge(Tone::Neutral, right)) " " } }
+                td.mono { (ui::text(&grant.filter)) }
+                td { div.buttons {
+                    @if may_remove(principal) { (remove.suggest("rights", rights.join(",")).button("Remove")) }
+                } }
+            }
+        }
+    };
+    Ok(html! { (ui::table("Grants", &["To", "Rights", "On rooms", "Actions"], rows)) (pager) })
+}
+
+fn question(page: &Page, may_manage: bool) -> Markup {
+    html! {
+        form.toolbar action="rights" {
+            @if may_manage {
+                div.field {
+                    label for="as" { "User" }
+                    input #as type="text" name="as" value=[page.query("as")]
+                        placeholder=(page.client().identity().handle) autocapitalize="none" spellcheck="false";
+                }
+            }
+            div.field {
+                label for="right" { "Right" }
+                select #right name="right" {
+                    @for &right in RightArg::value_variants() {
+                        @let name = grant::name(right.into());
+                        option selected[page.query("right") == Some(name)] { (name) }
+                    }
+                }
+            }
+            div.field.grow {
+                label for="subject" { "Room" }
+                input #subject type="text" name="subject" value=[page.query("subject")] required autocapitalize="none"
+                    spellcheck="false";
+            }
+            button.button { "Check" }
+        }
+    }
+}
+
+/// The verdict on the right that the query names, with the rule that decides.
+async fn answer(page: &Page) -> Result<Markup> {
+    let Some(subject) = page.parsed::<Subject>("subject")? else {
+        return Ok(html! { p.help { "The answer names the rule that decides. The room does not have to exist." } });
+    };
+    let user: Option<Handle> = page.parsed("as")?;
+    let name = page.query("right").unwrap_or_default();
+    let right = RightArg::from_str(name, false).map_err(|_| {
+        Failure::usage(format!("found the right {name:?}, which does not exist")).remedy("choose one from the list")
+    })?;
+    let (answer, next) = grant::check(page.client(), user.as_ref(), right, &subject).await?;
+
+    let mut words = vec!["auth", "can-i", name, subject.as_str()];
+    words.extend(user.iter().flat_map(|user| ["--as", user.as_str()]));
+    let content = html! {
+        p { strong { @if answer.allowed { "Yes" } @else { "No" } } ": " (ui::text(&answer.rule)) }
+        @if let Some(next) = next { p { "What to do: " (ui::text(&next)) } }
+        p.muted { "In a terminal: " (ui::command(&page.command_line(&words))) }
+    };
+    Ok(ui::notice(if answer.allowed { Tone::Good } else { Tone::Warning }, content))
+}
+
+async fn plaintext(page: &Page, may_manage: bool) -> Result<Markup> {
+    let policy = page.client().policy().await.during("read the policy")?;
+    let forbid = FORBID_PLAINTEXT.on(page).suggest("except", policy.plaintext_exceptions.join("\n"));
+    let forbid = forbid.with(SHOWN, policy.plaintext_exceptions.join(" "));
+    Ok(html! {
+        p { "The policy: " strong { (ui::text(&policy::in_words(&policy))) } }
+        p.help { "The nodes can read the messages and values of a plaintext room. The policy applies to new rooms." }
+        @if may_manage {
+            p.buttons {
+                @if policy.forbids_plaintext {
+                    (forbid.button("Edit exceptions"))
+                    (ALLOW_PLAINTEXT.on(page).button(ALLOW_PLAINTEXT.label))
+                } @else {
+                    (forbid.button(FORBID_PLAINTEXT.label))
+                }
+            }
+        }
+    })
+}

@@ -1,0 +1,239 @@
+//! One user: key, devices, rooms and grants.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use maud::{Markup, html};
+use unibus_client::{Client, ErrorCode};
+use unibus_proto::id::Handle;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Room, RoomRole, User, UserStatus};
+
+use super::shown::{SHOWN, same_key};
+use super::users::{role, state};
+use super::{CONCURRENCY, ROWS_MAX, is_admin, me, rights};
+use crate::commands::people::device::{self, Device, Trust};
+use crate::commands::people::user::{fingerprint, key_change, role_name};
+use crate::commands::rooms::own_rooms::is_own;
+use crate::commands::rooms::room;
+use crate::console::action::{Action, Effect, Field};
+use crate::console::page::{Page, View};
+use crate::console::ui::{self, Tone};
+use crate::exit::Result;
+use crate::session::During;
+
+const HANDLE: Field = Field::argument("handle", "User");
+
+pub const ROLE: Action = Action {
+    name: "user-role",
+    label: "Change role",
+    help: "A member may create rooms and use the rooms they belong to. An admin may also manage users and nodes.",
+    words: &["user", "role"],
+    fields: &[HANDLE, Field::argument("role", "Role").choice(&["member", "admin"])],
+    verify: Some(same_key),
+    ..Action::DEFAULT
+};
+pub const REVOKE: Action = Action {
+    name: "user-revoke",
+    label: "Revoke user",
+    help: "Ends the access of all the user's devices. The result says whether every node has confirmed it, and names \
+           those that have not.",
+    words: &["user", "revoke"],
+    fields: &[HANDLE],
+    effect: Effect::Destroys,
+    verify: Some(same_key),
+    ..Action::DEFAULT
+};
+pub const REINSTATE: Action = Action {
+    name: "user-reinstate",
+    label: "Reinstate user",
+    help: "Lets the user sign in again with the same key. If that key was stolen, run `unibusctl user rekey` instead.",
+    words: &["user", "reinstate"],
+    fields: &[HANDLE],
+    verify: Some(same_key),
+    ..Action::DEFAULT
+};
+pub const VERIFY_DEVICE: Action = Action {
+    name: "device-verify",
+    label: "Verify key",
+    help: "Makes this device accept only the user's present key. Ask the user directly for the id, and do not copy it \
+           from this page, which shows what the nodes say.",
+    words: &["device", "verify"],
+    fields: &[
+        Field::argument("id", "Device id").help("The 32 digits that `unibusctl whoami` prints on the user's machine."),
+        HANDLE,
+    ],
+    ..Action::DEFAULT
+};
+pub const REVOKE_DEVICE: Action = Action {
+    name: "device-revoke",
+    label: "Revoke device",
+    help: "Disables a lost or stolen device for good, and closes its open streams.",
+    words: &["device", "revoke"],
+    fields: &[Field::argument("id", "Device id")],
+    effect: Effect::Destroys,
+    ..Action::DEFAULT
+};
+
+pub async fn user(page: Page) -> Result<View> {
+    let client = page.client();
+    let handle: Handle = page.parameter("handle")?;
+    let user = client.user(&handle).await.during(format!("user {handle}"))?;
+    let is_me = handle == client.identity().handle;
+    let may_manage = is_admin(&me(&page).await?);
+
+    // A part that fails must not hide the button that revokes the user.
+    let shown = |part: Result<Markup>| part.unwrap_or_else(|failure| ui::failure(&failure));
+    let (key, devices) = match device::look_up(client, &handle).await {
+        Ok((devices, trust)) => (key(&page, &user, &trust), devices_table(&page, &devices, is_me)),
+        Err(failure) => (ui::failure(&failure), html! { p.muted { "The devices cannot be listed." } }),
+    };
+    let rooms = shown(rooms(&page, &handle).await);
+    let grants = match may_manage || is_me {
+        true => shown(grants(&page, &user, &handle, may_manage).await),
+        false => html! { p.muted { "Only admins of the cluster can list the grants of other users." } },
+    };
+
+    let body = html! {
+        (ui::card("Key", key))
+        (ui::card("Devices", devices))
+        div.columns { (ui::card("Rooms", rooms)) (ui::card("Grants", grants)) }
+    };
+    let offer = |action: &'static Action| action.on(&page).with("handle", &handle).with(SHOWN, fingerprint(&user));
+    let actions = html! {
+        @if may_manage {
+            (offer(&ROLE).suggest("role", role_name(user.role())).button(ROLE.label))
+            @if user.status() == UserStatus::Revoked {
+                (offer(&REINSTATE).primary())
+            } @else if !is_me {
+                (offer(&REVOKE).button(REVOKE.label))
+            }
+        }
+    };
+    let summary = html! { (role(&user)) " " (state(&user)) " Added " (ui::time(user.created_ms)) };
+    let view = View::new(handle.as_str(), body).below("People", "people").summary(summary);
+    Ok(view.actions(actions).command(&["user", "info", handle.as_str()]))
+}
+
+fn key(page: &Page, user: &User, trust: &Trust<'_>) -> Markup {
+    let (kind, why) = trust.reason();
+    let tone = match kind {
+        "own" | "verified" => Tone::Good,
+        "replaced" => Tone::Warning,
+        "contradicted" => Tone::Bad,
+        _ => Tone::Neutral,
+    };
+    let mut facts = vec![
+        ("Fingerprint", html! { span.mono { (fingerprint(user)) } }),
+        ("Trust", html! { (ui::badge(tone, kind)) " " (ui::text(&why)) }),
+    ];
+    facts.extend(
+        key_change(user)
+            .map(|change| ("Replaced", html! { (ui::time(change.created_ms)) " by " (ui::text(&change.actor_user)) })),
+    );
+    html! {
+        (ui::facts(&facts))
+        @if tone != Tone::Good {
+            p.buttons { (VERIFY_DEVICE.on(page).with("handle", &user.handle).button(VERIFY_DEVICE.label)) }
+        }
+    }
+}
+
+fn devices_table(page: &Page, devices: &[Device], is_me: bool) -> Markup {
+    if devices.is_empty() {
+        return ui::empty("No devices", html! { "The first device appears when the user signs in." });
+    }
+    let this_device = page.client().identity().device_id();
+    let rows = html! {
+        @for device in devices {
+            tr {
+                td.mono { (device.id) }
+                td { (ui::badge(if device.is_live() { Tone::Good } else { Tone::Neutral }, device.state)) }
+                @if let Some(bundle) = &device.bundle {
+                    td { (ui::text(&device::kind(bundle))) }
+                    td { (ui::ago(bundle.created_ms)) }
+                    td { @if bundle.expires_ms == 0 { span.muted { "never" } } @else { (ui::ago(bundle.expires_ms)) } }
+                } @else {
+                    td colspan="3" {}
+                }
+                td { div.buttons {
+                    @if device.id == this_device {
+                        (ui::badge(Tone::Accent, "this device"))
+                    } @else if is_me && device.bundle.is_some() {
+                        (REVOKE_DEVICE.on(page).with("id", device.id).button("Revoke"))
+                    }
+                } }
+            }
+        }
+    };
+    html! {
+        (ui::table("Devices", &["Device", "State", "Kind", "Created", "Expires", "Actions"], rows))
+        p.help {
+            @if is_me {
+                "To sign in on another machine: " (ui::command(&page.command_line(&["device", "add", "--out", "FILE"])))
+            } @else {
+                "Only the user's own key can revoke a single device. An admin can revoke the whole user."
+            }
+        }
+    }
+}
+
+/// The user's memberships in one page of the rooms that the console's user may read.
+async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
+    let client = page.client();
+    let token = page.query("rooms").unwrap_or_default();
+    let (mut rooms, next) = client.list_rooms_page(None, ROWS_MAX as u32, token).await.during("list rooms")?;
+    rooms.retain(|room| !is_own(&room.subject));
+    let roles: Vec<_> = rooms.iter().map(|room| role_in(client, room, handle)).collect();
+    let roles: Vec<RoomRole> = stream::iter(roles).buffered(CONCURRENCY).try_collect().await?;
+    let joined: Vec<_> = rooms.iter().zip(roles).filter(|(_, role)| *role != RoomRole::Unspecified).collect();
+
+    let rows = html! {
+        @for (room, role) in &joined {
+            tr {
+                td { a href={ "rooms/" (room.subject) "/members" } { (ui::text(&room.subject)) } }
+                td { (room::role_name(*role)) }
+            }
+        }
+    };
+    Ok(html! {
+        @if joined.is_empty() {
+            (ui::empty("No rooms found", html! { "An admin of a room can add the user on the room's tab Members." }))
+        } @else {
+            (ui::table("Rooms", &["Room", "Role"], rows))
+        }
+        p.help {
+            "Only rooms that you may read are searched"
+            @if !token.is_empty() || !next.is_empty() { ", " (ROWS_MAX) " at a time" } "."
+        }
+        (ui::pager(&[
+            ("First rooms", (!token.is_empty()).then(|| page.url_with(&[("rooms", "")]))),
+            ("Next rooms", (!next.is_empty()).then(|| page.url_with(&[("rooms", &next)]))),
+        ]))
+    })
+}
+
+/// The role of a user in a room; unspecified for somebody who is not a member.
+async fn role_in(client: &Client, room: &Room, handle: &Handle) -> Result<RoomRole> {
+    if *handle == client.identity().handle {
+        return Ok(room.own_role());
+    }
+    let Ok(subject) = room.subject.parse::<Subject>() else { return Ok(RoomRole::Unspecified) };
+    let members = match client.members(&subject).await {
+        // The room was removed after it was listed.
+        Err(error) if error.code == ErrorCode::RoomNotFound => Vec::new(),
+        members => members.during(format!("members of room {subject}"))?,
+    };
+    Ok(members.iter().find(|member| member.user == handle.as_str()).map_or(RoomRole::Unspecified, |it| it.role()))
+}
+
+async fn grants(page: &Page, user: &User, handle: &Handle, may_manage: bool) -> Result<Markup> {
+    let found = rights::grants_of(page.client(), user, handle).await?;
+    Ok(html! {
+        // Removing a grant to a role would affect other users too.
+        (rights::table(page, &found, |principal| may_manage && principal == handle.as_str())?)
+        @if may_manage {
+            p.buttons {
+                (rights::ADD.on(page).with("principal", handle).button(rights::ADD.label))
+            }
+        }
+    })
+}

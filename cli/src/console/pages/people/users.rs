@@ -1,0 +1,109 @@
+//! The users of the cluster: people, services and agents.
+
+use futures::{StreamExt, stream};
+use maud::{Markup, html};
+use unibus_client::Client;
+use unibus_proto::id::Handle;
+use unibus_proto::v1::{User, UserStatus};
+
+use super::invitations::{INVITE, ROOMS};
+use super::{CONCURRENCY, ROWS_MAX, is_admin, me, user_link, view};
+use crate::commands::people::device;
+use crate::commands::people::user::{fingerprint, role_name, status_name};
+use crate::console::action::{Action, Field};
+use crate::console::page::{Page, View};
+use crate::console::ui::{self, Tone};
+use crate::exit::{Failure, Result};
+use crate::session::During;
+
+/// Digits of a fingerprint in the list; the page of a user has all of them.
+const FINGERPRINT_DIGITS: usize = 16;
+
+pub const NEW_SERVICE: Action = Action {
+    name: "service-new",
+    label: "Create service",
+    help: "Creates a user for a program, and shows its secret credentials. They cannot be recovered, so copy them from \
+           the result.",
+    words: &["service", "new", "--out", "-"],
+    fields: &[Field::argument("name", "Name").example("billing"), ROOMS],
+    shows_bodies: true,
+    ..Action::DEFAULT
+};
+
+pub async fn users(page: Page) -> Result<View> {
+    let client = page.client();
+    let me = me(&page).await?;
+    let may_manage = is_admin(&me);
+    let token = page.query("page").unwrap_or_default();
+    let (users, next) = match may_manage {
+        true => client.list_users_page(ROWS_MAX as u32, token).await.during("list users")?,
+        false => (vec![me], String::new()),
+    };
+    let rows: Vec<_> = users.into_iter().map(|user| row(client.clone(), user)).collect();
+    let rows: Vec<Markup> = stream::iter(rows).buffered(CONCURRENCY).collect().await;
+
+    let columns = ["User", "Kind", "Role", "State", "#Devices", "Added", "Key fingerprint"];
+    let body = html! {
+        @if !may_manage {
+            (ui::notice(Tone::Neutral, html! { p { "Only admins of the cluster can list the other users." } }))
+        }
+        (ui::table("Users", &columns, html! { @for row in &rows { (row) } }))
+        p.help { "An admin manages users and nodes. No role by itself lets a user read a room." }
+        (ui::pager(&[
+            ("First page", (!token.is_empty()).then(|| page.url_with(&[("page", "")]))),
+            ("Next page", (!next.is_empty()).then(|| page.url_with(&[("page", &next)]))),
+        ]))
+    };
+    let view = view("The people, services and agents that can sign in.", body);
+    if !may_manage {
+        return Ok(view.command(&["whoami"]));
+    }
+    let actions = html! { (NEW_SERVICE.on(&page).button(NEW_SERVICE.label)) (INVITE.on(&page).primary()) };
+    Ok(view.actions(actions).command(&["user", "list"]))
+}
+
+async fn row(client: Client, user: User) -> Markup {
+    let fingerprint = fingerprint(&user);
+    let (kinds, devices) = match live_kinds(&client, &user).await {
+        Ok(kinds) if kinds.is_empty() => (html! { span.muted { "no device" } }, html! { "0" }),
+        Ok(mut kinds) => {
+            let devices = html! { (kinds.len()) };
+            kinds.sort();
+            kinds.dedup();
+            (ui::text(&kinds.join(", ")), devices)
+        }
+        Err(failure) => (ui::badge(Tone::Warning, &failure.code), html! {}),
+    };
+    html! {
+        tr {
+            td {
+                (user_link(&user.handle))
+                @if user.handle == client.identity().handle.as_str() { " " span.muted { "(you)" } }
+            }
+            td { (kinds) }
+            td { (role(&user)) }
+            td { (state(&user)) }
+            td.number { (devices) }
+            td { (ui::ago(user.created_ms)) }
+            td.mono.muted { (fingerprint[..FINGERPRINT_DIGITS]) "…" }
+        }
+    }
+}
+
+/// The kind of each device with which a user can sign in.
+async fn live_kinds(client: &Client, user: &User) -> Result<Vec<String>> {
+    let handle = user.handle.parse::<Handle>().map_err(|why| Failure::local(why.to_string()))?;
+    let (devices, _) = device::devices(client, &handle, "list devices").await?;
+    let live = devices.iter().filter(|device| device.is_live());
+    Ok(live.filter_map(|device| device.bundle.as_ref()).map(device::kind).collect())
+}
+
+/// A user's role in the cluster.
+pub fn role(user: &User) -> Markup {
+    ui::badge(if is_admin(user) { Tone::Accent } else { Tone::Neutral }, role_name(user.role()))
+}
+
+/// The state of a user's access.
+pub fn state(user: &User) -> Markup {
+    ui::badge(if user.status() == UserStatus::Active { Tone::Good } else { Tone::Bad }, status_name(user.status()))
+}

@@ -1,0 +1,240 @@
+//! One key: its value and history, and changes that hold only for the revision that is shown.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use unibus_client::state::{Change, Entry, History, RoomState, StateKind};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::STATE_VALUE_BYTES_MAX;
+
+use super::SUBJECT;
+use super::listing::{due, unreadable};
+use crate::attachment;
+use crate::commands::rooms::room::age_words;
+use crate::commands::state::{failure, state_of};
+use crate::console::action::{Action, Effect, Field, Form};
+use crate::console::page::{Page, View, link};
+use crate::console::route;
+use crate::console::ui::{self, Tone};
+use crate::embedded::Question;
+use crate::exit::{Failure, Result};
+use crate::output::bytes;
+use crate::session::During;
+
+/// Number of changes that are shown.
+const CHANGES_MAX: usize = 20;
+/// Characters of an earlier value that are shown.
+const EARLIER_CHARACTERS_MAX: usize = 2_000;
+
+pub const KEY: Field = Field::argument("key", "Key").example("db/password");
+pub const VALUE: Field = Field::text("value", "Value").help("Stored as typed: spaces and line breaks are kept.");
+pub const TTL: Field = Field::option("ttl", "Time to live")
+    .help("Such as 30s or 1h, counted from the moment of saving. Without one, the key never expires.");
+const REVISION: Field = Field::option("if-revision", "Revision").required(true);
+
+pub const EDIT: Action = Action {
+    name: "key-edit",
+    label: "Save value",
+    help: "Replaces the value, unless somebody else has changed the key since its page was loaded.",
+    words: &["kv", "put"],
+    fields: &[SUBJECT, KEY, VALUE, TTL, REVISION],
+    ..Action::DEFAULT
+};
+pub const UPLOAD: Action = Action {
+    name: "key-upload",
+    label: "Upload value",
+    help: "Replaces the value with the exact bytes of a file, unless somebody else has changed the key since its page \
+           was loaded.",
+    fields: &[SUBJECT, KEY, Field::file("value", "File").help("At most 64 KiB."), TTL, REVISION],
+    ..EDIT
+};
+pub const DELETE: Action = Action {
+    name: "key-delete",
+    label: "Delete key",
+    help: "Deletes the key, unless somebody else has changed it since its page was loaded.",
+    words: &["kv", "delete"],
+    fields: &[SUBJECT, KEY, REVISION],
+    effect: Effect::Destroys,
+    confirm: Some(|values| Question {
+        consequence: format!("key {:?} of {} will be deleted", values.get("key"), values.get("subject")),
+        name: values.get("key").trim().into(),
+    }),
+    next: Some(|values| format!("rooms/{}/keys", values.get("subject"))),
+    ..Action::DEFAULT
+};
+
+/// The link to the page of a key.
+pub fn link_to(subject: &str, name: &str) -> String {
+    link(&format!("rooms/{subject}/key"), &[("name", name)])
+}
+
+/// The key that the query parameter `name` selects.
+struct Key<'a> {
+    page: &'a Page,
+    state: RoomState,
+    name: &'a str,
+    /// `None` if the key is absent.
+    entry: Option<Entry>,
+}
+
+impl<'a> Key<'a> {
+    async fn read(page: &'a Page) -> Result<Self> {
+        let subject = page.subject()?;
+        let name = page.query("name").unwrap_or_default();
+        let state = state_of(page.client(), &subject).await?;
+        let entry = state.get_of(StateKind::Key, name).await.during(format!("get {name:?} from {subject}"))?;
+        Ok(Self { page, state, name, entry })
+    }
+
+    /// Offers a change that holds only for the present revision, and keeps the time to live unless the user edits it.
+    fn offer(&self, action: &'static Action) -> Form<'a> {
+        let revision = self.entry.as_ref().map_or(0, |entry| entry.revision);
+        let form = action.on(self.page).with("subject", self.state.subject()).with("key", self.name);
+        let form = form.with("if-revision", revision);
+        match self.entry.as_ref().and_then(ttl) {
+            Some(ttl) => form.suggest("ttl", ttl),
+            None => form,
+        }
+    }
+
+    fn present(&self, entry: &Entry) -> Markup {
+        let page = self.page;
+        let value = match entry.value() {
+            Ok(value) => html! {
+                div.value-box tabindex="0" role="group" aria-label="Value" {
+                    (ui::body(page, value, STATE_VALUE_BYTES_MAX))
+                }
+                @if !page.console.hides_bodies {
+                    p.buttons {
+                        a.button href=(link(&format!("{}/value", page.path), &[("name", self.name)])) { "Download" }
+                    }
+                }
+            },
+            Err(unreadable) => ui::failure(&failure(unreadable.into())),
+        };
+        let readable = if self.state.is_encrypted() { "the key, but not the value" } else { "the key and the value" };
+        let mut facts = vec![
+            ("Revision", html! { span.mono { (entry.revision) } }),
+            ("Written", html! { (ui::time(entry.time_ms)) " by " (ui::text(&entry.user)) }),
+            ("Expires", html! { (due(entry)) @if let Some(ttl) = ttl(entry) { ", with a time to live of " (ttl) } }),
+            ("Nodes can read", html! { (readable) }),
+        ];
+        facts.extend(entry.value().ok().map(|value| ("Size", html! { (bytes(value.len() as u64)) })));
+        html! {
+            div.columns {
+                (ui::card("Value", html! { (ui::facts(&facts)) (value) }))
+                (ui::card("Edit", self.editor(entry)))
+            }
+        }
+    }
+
+    fn editor(&self, entry: &Entry) -> Markup {
+        let text = match entry.value() {
+            _ if self.page.console.hides_bodies => Err("Values are hidden, so this one can only be replaced."),
+            Err(_) => Err("This device cannot read the value, so it can only be replaced."),
+            Ok(value) => editable(value).ok_or(
+                "A text box would change this value, because it has binary data, carriage returns or other control \
+                 characters. Download it, edit the file, and upload that.",
+            ),
+        };
+        match text {
+            Ok(text) => html! { p.muted { (EDIT.help) } (self.offer(&EDIT).suggest("value", text).inline()) },
+            Err(why) => html! { p.muted { (why) } p.buttons { (self.offer(&EDIT).button("Replace with text")) } },
+        }
+    }
+
+    fn absent(&self) -> Markup {
+        let next = html! {
+            "It was deleted, has expired, or was never written."
+            p.buttons { (self.offer(&EDIT).button("Create it")) }
+        };
+        ui::empty("This key does not exist", next)
+    }
+}
+
+pub async fn key(page: Page) -> Result<View> {
+    let key = Key::read(&page).await?;
+    let subject = key.state.subject();
+    let history = key.state.history(key.name, CHANGES_MAX).await.during("read the history of the key");
+    let history = history.map_or_else(|failure| ui::failure(&failure), |history| changes(&page, &history));
+    let body = html! {
+        h2.key { (ui::text(key.name)) }
+        @if let Some(entry) = &key.entry { (key.present(entry)) } @else { (key.absent()) }
+        (ui::card("History", history))
+    };
+    let actions = html! {
+        (key.offer(&UPLOAD).button(UPLOAD.label))
+        @if key.entry.is_some() { (key.offer(&DELETE).button(DELETE.label)) }
+    };
+
+    let mut words = vec!["kv", "get", subject.as_str()];
+    words.extend(key.name.starts_with('-').then_some("--"));
+    words.push(key.name);
+    Ok(View::of_room(subject, body).actions(actions).command(&words))
+}
+
+/// Answers with the exact bytes of a value, as a file that browsers save and do not run.
+pub async fn download(page: Page) -> Response {
+    value_file(&page).await.unwrap_or_else(|failure| route::failed(&page, &failure))
+}
+
+async fn value_file(page: &Page) -> Result<Response> {
+    if page.console.hides_bodies {
+        let refusal =
+            Failure::of_code(ErrorCode::Forbidden, "download a value: the console was started with --no-bodies");
+        return Err(refusal.remedy("unibusctl kv get SUBJECT KEY"));
+    }
+    let Key { name, entry, .. } = Key::read(page).await?;
+    let entry = entry.ok_or_else(|| Failure::named("KEY_NOT_FOUND", format!("key {name:?} does not exist")))?;
+    let value = entry.value().map_err(|unreadable| failure(unreadable.into()))?.clone();
+    Ok(attachment::of_bytes(name.rsplit('/').next().unwrap_or(name), value))
+}
+
+/// The value as text, if it comes back from a text area byte for byte.
+fn editable(value: &[u8]) -> Option<&str> {
+    std::str::from_utf8(value).ok().filter(|text| text.chars().all(|c| !c.is_control() || c == '\n' || c == '\t'))
+}
+
+/// The time to live as `--ttl` takes it.
+fn ttl(entry: &Entry) -> Option<String> {
+    entry.ttl().map(|ttl| age_words(ttl.as_millis() as u64))
+}
+
+fn changes(page: &Page, history: &History) -> Markup {
+    let rows = html! {
+        @for change in &history.changes {
+            tr {
+                td.mono { (change.revision()) }
+                @match change {
+                    Change::Put(entry) => {
+                        td { (ui::badge(Tone::Good, "written")) " " (ui::ago(entry.time_ms)) }
+                        td { (ui::text(&entry.user)) }
+                        td.name {
+                            @if let Ok(value) = entry.value() {
+                                details {
+                                    summary { (bytes(value.len() as u64)) }
+                                    (ui::body(page, value, EARLIER_CHARACTERS_MAX))
+                                }
+                            }
+                            (unreadable(entry))
+                        }
+                    }
+                    Change::Removed { user: Some(user), .. } => {
+                        td { (ui::badge(Tone::Bad, "deleted")) } td { (ui::text(user)) } td {}
+                    }
+                    _ => { td { (ui::badge(Tone::Neutral, "expired")) } td {} td {} }
+                }
+            }
+        }
+    };
+    html! {
+        @if !history.changes.is_empty() { (ui::table("History", &["Revision", "Change", "By", "Value"], rows)) }
+        p.help {
+            @match (history.since_ms, history.changes.is_empty()) {
+                (Some(since_ms), true) => { "The key has not changed since " (ui::time(since_ms)) ". " }
+                (Some(since_ms), false) => { "These are the changes since " (ui::time(since_ms)) ". " }
+                (None, _) => {}
+            }
+            "The cluster keeps changes for about an hour, and this page shows the last " (CHANGES_MAX) "."
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The keys of a room. Their values may be secrets, so the list has only their sizes.
+
+use maud::html;
+use unibus_client::state::StateKind;
+
+use super::SUBJECT;
+use super::key::{KEY, TTL, VALUE, link_to};
+use super::listing::{Listing, due, unreadable};
+use crate::console::action::Action;
+use crate::console::page::{Page, View};
+use crate::console::ui;
+use crate::exit::Result;
+use crate::output::bytes;
+
+pub const CREATE: Action = Action {
+    name: "key-create",
+    label: "Create key",
+    help: "Stores a value under a new key. An existing key is left as it is. In an encrypted room the nodes cannot \
+           read the value, but they can read the key.",
+    words: &["kv", "put", "--if-absent"],
+    fields: &[SUBJECT, KEY, VALUE, TTL],
+    next: Some(|values| link_to(values.get("subject"), values.get("key"))),
+    ..Action::DEFAULT
+};
+
+pub async fn keys(page: Page) -> Result<View> {
+    let listing = Listing::read(&page, StateKind::Key).await?;
+    let subject = listing.subject.as_str();
+    let rows = html! {
+        @for key in &listing.entries {
+            tr {
+                td.name { a.mono href=(link_to(subject, &key.name)) { (ui::text(&key.name)) } }
+                td.number { @if let Ok(value) = key.value() { (bytes(value.len() as u64)) } (unreadable(key)) }
+                td { (ui::ago(key.time_ms)) }
+                td { (ui::text(&key.user)) }
+                td { (due(key)) }
+                td.number.muted { (key.revision) }
+            }
+        }
+    };
+    let table = html! {
+        (ui::table("Keys", &["Key", "#Size", "Written", "By", "Expires", "#Revision"], rows))
+        p.help { "Values may be secrets, so each is shown only on the page of its key." }
+    };
+    let first_step = html! { "A key holds a current value, such as a setting or a password. Create the first one." };
+
+    let create = html! { @if listing.is_stored { (CREATE.on(&page).with("subject", subject).primary()) } };
+    Ok(listing.view(["kv", "list"], table, first_step).actions(create))
+}

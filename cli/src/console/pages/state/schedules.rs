@@ -1,0 +1,115 @@
+//! The schedules of a room.
+
+use maud::{Markup, html};
+use unibus_client::state::{Entry, StateKind};
+
+use super::SUBJECT;
+use super::listing::{Listing, preview};
+use crate::commands::state::schedule::times_in_words;
+use crate::console::action::{Action, Effect, Field, Values};
+use crate::console::page::{Page, View};
+use crate::console::ui::{self, Tone};
+use crate::embedded::Question;
+use crate::exit::{Failure, Result};
+use crate::output::thousands;
+
+/// Characters of a header's value in a row.
+const HEADER_CHARACTERS_MAX: usize = 40;
+const NAME: Field = Field::argument("name", "Name").example("nightly");
+
+pub const PUT: Action = Action {
+    name: "schedule-put",
+    label: "Put schedule",
+    help: "Has the cluster publish a message under your name. Fill in one of the fields for its times. A schedule of \
+           the same name is replaced, and resumes if it was suspended.",
+    words: &["schedule", "put"],
+    fields: &[
+        SUBJECT,
+        NAME,
+        Field::text("body", "Message"),
+        Field::option("every", "Every")
+            .help("A period such as 10m. With 1h it is on the hour, with 1d at midnight UTC."),
+        Field::option("cron", "Or by a cron expression").help("Minute, hour, day, month and weekday: 30 2 * * MON-FRI"),
+        Field::option("in", "Or once, after").help("A delay such as 8h."),
+        Field::option("at", "Or once, at").help("A local time such as 2027-01-04 09:00.").advanced(),
+        Field::option("zone", "Time zone of the cron expression").example("UTC").advanced(),
+        Field::option("header", "Headers")
+            .repeated()
+            .help("NAME:VALUE on each line. They are never encrypted.")
+            .advanced(),
+    ],
+    check: Some(check_name),
+    ..Action::DEFAULT
+};
+pub const REMOVE: Action = Action {
+    name: "schedule-remove",
+    label: "Remove schedule",
+    help: "The messages that the schedule has published stay in the room.",
+    words: &["schedule", "remove"],
+    fields: &[SUBJECT, NAME, Field::option("if-revision", "Revision")],
+    effect: Effect::Destroys,
+    confirm: Some(|values| Question {
+        consequence: format!(
+            "schedule {:?} of {} will publish nothing more",
+            values.get("name"),
+            values.get("subject")
+        ),
+        name: values.get("name").trim().into(),
+    }),
+    ..Action::DEFAULT
+};
+
+/// A name that looks like an option needs `--` before it, and `schedule put` then cannot read its body from its input.
+fn check_name(values: &Values) -> Result<()> {
+    let name = values.get("name");
+    if !name.starts_with('-') {
+        return Ok(());
+    }
+    let message = format!("put schedule: found the name {name:?}, expected one that does not begin with a dash");
+    Err(Failure::usage(message).remedy("choose another name"))
+}
+
+pub async fn schedules(page: Page) -> Result<View> {
+    let listing = Listing::read(&page, StateKind::Schedule).await?;
+    let subject = listing.subject.as_str();
+    let columns = ["Schedule", "Times", "Next occurrence", "Message", "#Published", "Author", "Actions"];
+    let table = html! {
+        (ui::table("Schedules", &columns, html! { @for entry in &listing.entries { (row(&page, subject, entry)) } }))
+        p.help { "Each occurrence is stored once. Occurrences that the cluster has missed become one message." }
+    };
+    let first_step =
+        html! { "A schedule has the cluster publish a message later, once or repeatedly. Put the first one." };
+
+    let put = html! { @if listing.is_stored { (PUT.on(&page).with("subject", subject).primary()) } };
+    Ok(listing.view(["schedule", "list"], table, first_step).actions(put).live())
+}
+
+fn row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
+    let remove =
+        REMOVE.on(page).with("subject", subject).with("name", &schedule.name).with("if-revision", schedule.revision);
+    html! {
+        tr {
+            td.name.mono { (ui::text(&schedule.name)) }
+            td { @if let Some(when) = schedule.when() { (ui::text(&times_in_words(&when))) } }
+            td {
+                @if let Some(reason) = schedule.suspended() {
+                    (ui::badge(Tone::Warning, "suspended"))
+                    p.help { (ui::text(reason)) ". Put the schedule again to resume it." }
+                } @else if let Some(due_ms) = schedule.due_ms {
+                    (ui::ago(due_ms))
+                    p.help { (ui::time(due_ms)) }
+                }
+            }
+            td.name {
+                (preview(page, schedule))
+                @for header in schedule.headers() {
+                    @let value = ui::body(page, header.value.as_bytes(), HEADER_CHARACTERS_MAX);
+                    p.help { (ui::text(&header.name)) ": " (value) }
+                }
+            }
+            td.number { (thousands(schedule.firings())) }
+            td { (ui::text(&schedule.user)) }
+            td { div.buttons { (remove.button("Remove")) } }
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The parts that pages share.
+
+use std::fmt::Write;
+
+use maud::{Markup, Render, html};
+
+use super::page::Page;
+use crate::exit::{Failure, Happened};
+use crate::output::bytes;
+use crate::time::{in_local_zone, now_ms, rfc3339};
+
+/// Bytes of a binary body that are shown as its beginning.
+const BINARY_PREVIEW_BYTES: usize = 16;
+
+/// The colour of a badge or a notice. The text always says the same as the colour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tone {
+    /// A fact.
+    Neutral,
+    /// A fact worth noticing, such as encryption.
+    Accent,
+    /// All is well.
+    Good,
+    /// Somebody should look.
+    Warning,
+    /// Something is broken.
+    Bad,
+}
+
+impl Tone {
+    /// The CSS class.
+    pub fn class(self) -> &'static str {
+        match self {
+            Self::Neutral => "neutral",
+            Self::Accent => "accent",
+            Self::Good => "good",
+            Self::Warning => "warning",
+            Self::Bad => "bad",
+        }
+    }
+}
+
+/// A stranger's text on one line. Control characters, and those that reorder or hide text, are marked.
+pub fn text(text: &str) -> Markup {
+    marked(text, |_| false)
+}
+
+/// Like [`text`], with line breaks and tabs kept.
+pub fn lines(text: &str) -> Markup {
+    marked(text, |c| c == '\n' || c == '\t')
+}
+
+fn marked(mut rest: &str, is_kept: impl Fn(char) -> bool) -> Markup {
+    let mut shown = String::with_capacity(rest.len());
+    let is_marked = |c: char| is_invisible(c) && !is_kept(c);
+    while let Some(start) = rest.find(is_marked) {
+        let end = rest[start..].find(|c| !is_marked(c)).map_or(rest.len(), |length| start + length);
+        rest[..start].render_to(&mut shown);
+        html! { span.control { (rest[start..end].escape_default()) } }.render_to(&mut shown);
+        rest = &rest[end..];
+    }
+    rest.render_to(&mut shown);
+    maud::PreEscaped(shown)
+}
+
+/// The joiners U+200C and U+200D are missing here, because scripts and emoji need them.
+fn is_invisible(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}')
+        || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
+}
+
+/// A body or a value, cut after `characters_max`. Binary data is shown by its size and first bytes, and with
+/// `--no-bodies` only the size is shown.
+pub fn body(page: &Page, body: &[u8], characters_max: usize) -> Markup {
+    let size = bytes(body.len() as u64);
+    if page.console.hides_bodies {
+        return html! { span.muted { "hidden, " (size) } };
+    }
+    let Ok(whole) = std::str::from_utf8(body) else {
+        let beginning = body.iter().take(BINARY_PREVIEW_BYTES).fold(String::new(), |mut digits, byte| {
+            // Writing to a string cannot fail.
+            let _ = write!(digits, "{byte:02x} ");
+            digits
+        });
+        let more = if body.len() > BINARY_PREVIEW_BYTES { "…" } else { "" };
+        return html! { (badge(Tone::Neutral, &format!("binary, {size}"))) " " span.body { (beginning) (more) } };
+    };
+    let end = whole.char_indices().nth(characters_max).map(|(end, _)| end);
+    html! {
+        @if whole.is_empty() { span.muted { "empty" } }
+        span.body { (lines(&whole[..end.unwrap_or(whole.len())])) }
+        @if end.is_some() { span.muted { " … " (size) " in all" } }
+    }
+}
+
+/// A short label.
+pub fn badge(tone: Tone, label: &str) -> Markup {
+    html! { span class={ "badge " (tone.class()) } { (text(label)) } }
+}
+
+/// A box that stands out from the page.
+pub fn notice(tone: Tone, content: Markup) -> Markup {
+    html! { div class={ "notice " (tone.class()) } { (content) } }
+}
+
+/// A failure with its remedy.
+pub fn failure(failure: &Failure) -> Markup {
+    notice(
+        Tone::Bad,
+        html! {
+            p.said { strong { (lines(&failure.message)) } " " (badge(Tone::Bad, &failure.code)) }
+            @match failure.happened {
+                Happened::No => {}
+                Happened::Partly => p { "A part of it was done." },
+                Happened::Unknown => p { "It may have happened." },
+            }
+            @if let Some(remedy) = &failure.remedy { p.said { "What to do: " (lines(remedy)) } }
+        },
+    )
+}
+
+/// A command that one click selects.
+pub fn command(line: &str) -> Markup {
+    html! { code.command { (lines(line)) } }
+}
+
+/// A box with a heading.
+pub fn card(heading: &str, content: Markup) -> Markup {
+    html! { section.card { h2 { (heading) } (content) } }
+}
+
+/// A table; `rows` are `tr` elements. A column name that begins with `#` is aligned for numbers, as are cells of the
+/// class `number`. The name `Actions` is for screen readers only.
+pub fn table(label: &str, columns: &[&str], rows: Markup) -> Markup {
+    html! {
+        // A table that is wider than the screen scrolls, also by keyboard.
+        div.table role="group" aria-label=(label) tabindex="0" {
+            table {
+                thead { tr {
+                    @for column in columns {
+                        @if let Some(name) = column.strip_prefix('#') {
+                            th.number scope="col" { (name) }
+                        } @else if *column == "Actions" {
+                            th scope="col" { span.hidden { (column) } }
+                        } @else {
+                            th scope="col" { (column) }
+                        }
+                    }
+                } }
+                tbody { (rows) }
+            }
+        }
+    }
+}
+
+/// Named facts about one thing.
+pub fn facts(facts: &[(&str, Markup)]) -> Markup {
+    html! { dl.facts { @for (name, value) in facts { dt { (name) } dd { (value) } } } }
+}
+
+/// A large figure with a sentence that explains it. Figures stand in a `div.figures`.
+pub fn figure(name: &str, value: impl Render, help: &str) -> Markup {
+    html! { div.figure { p.name { (name) } p.value { (value) } p.help { (help) } } }
+}
+
+/// The content of a page or a box that has nothing to list, with the next step.
+pub fn empty(heading: &str, next: Markup) -> Markup {
+    html! { div.empty { p { strong { (heading) } } div { (next) } } }
+}
+
+/// Links to the neighbouring pages of a list, as text and link.
+pub fn pager(links: &[(&str, Option<String>)]) -> Markup {
+    html! {
+        @if links.iter().any(|(_, link)| link.is_some()) {
+            p.buttons.pager {
+                @for (text, link) in links { @if let Some(link) = link { a.button href=(link) { (text) } } }
+            }
+        }
+    }
+}
+
+/// A time in milliseconds since the Unix epoch, in the time zone of the console's machine.
+pub fn time(ms: u64) -> Markup {
+    html! { time datetime=(rfc3339(ms)) title=(rfc3339(ms)) { (in_local_zone(ms, "%Y-%m-%d %H:%M:%S")) } }
+}
+
+/// A time as its distance from now, such as `3 min ago` or `in 2 h`.
+pub fn ago(ms: u64) -> Markup {
+    let now = now_ms();
+    let distance = rough(now.abs_diff(ms));
+    let words = if ms > now { format!("in {distance}") } else { format!("{distance} ago") };
+    html! { time datetime=(rfc3339(ms)) title=(rfc3339(ms)) { (words) } }
+}
+
+/// A duration in its largest unit, such as `3 min`.
+pub fn rough(ms: u64) -> String {
+    match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markup_stays_text_and_invisible_characters_are_marked() {
+        let control = |escape| format!("<span class=\"control\">{escape}</span>");
+        assert_eq!(text("<b a=\"1\">&").into_string(), "&lt;b a=&quot;1&quot;&gt;&amp;");
+        assert_eq!(text("a\n\u{1b}<").into_string(), format!("a{}&lt;", control(r"\n\u{1b}")));
+        assert_eq!(lines("é\n\u{202e}exe").into_string(), format!("é\n{}exe", control(r"\u{202e}")));
+    }
+}

@@ -1,0 +1,226 @@
+//! `GET /rooms/SUBJECT/keys`, `.../locks` and `.../schedules`: a snapshot, or a watch as server-sent events.
+
+use std::convert::Infallible;
+use std::iter;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::IntoResponse;
+use axum::routing::{MethodRouter, get};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+use serde_json::{Value, json};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+use unibus_client::state::{Change, Entry, RoomState, Snapshot, StateError, StateKind, Watch};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::STATE_NAME_BYTES_MAX;
+use unibus_proto::subject::Subject;
+
+use super::Gate;
+use super::config::Verb;
+use super::problem::Problem;
+use super::read::{BEAT, EVENTS, EVENTS_HEAD, LAST_EVENT, error_event};
+use super::request::{Options, subject};
+use super::routes::{Answered, json};
+use crate::rooms::state::{Right, describe};
+
+/// Snapshots that are read from the cluster at a time. Their size is known only afterwards.
+const READS_MAX: usize = 8;
+/// Memory of the snapshots that are being sent, in KiB: twice the largest state of a room.
+const SNAPSHOTS_KIB_MAX: usize = 128 << 10;
+/// Approximate memory of an entry beside its value.
+const ENTRY_BYTES: usize = 1 << 10;
+/// Longest wait for a turn to read, and for memory.
+const TURN_PATIENCE: Duration = Duration::from_secs(10);
+
+/// A part of an answer, in pieces that are rendered as the caller takes them.
+type Pieces = Box<dyn Iterator<Item = Bytes> + Send>;
+
+/// Limits the memory of snapshots.
+pub struct Snapshots {
+    reads: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
+}
+
+impl Default for Snapshots {
+    fn default() -> Self {
+        Self { reads: Arc::new(Semaphore::new(READS_MAX)), memory: Arc::new(Semaphore::new(SNAPSHOTS_KIB_MAX)) }
+    }
+}
+
+async fn reserve(pool: &Arc<Semaphore>, count: usize) -> Result<OwnedSemaphorePermit, Problem> {
+    let permit = timeout(TURN_PATIENCE, pool.clone().acquire_many_owned(count as u32)).await;
+    permit.ok().and_then(Result::ok).ok_or_else(|| {
+        let message = "the gate is sending too many other lists of keys, locks or schedules";
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
+    })
+}
+
+/// The handler for the entries of one kind.
+pub fn route(kind: StateKind) -> MethodRouter<Arc<Gate>> {
+    get(move |State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request| {
+        list(gate, room, kind, request)
+    })
+}
+
+async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) -> Answered {
+    let (parts, _) = request.into_parts();
+    let reader = Reader { gate, headers: parts.headers, room: subject(&room)?, kind };
+    reader.authorize()?;
+    let mut options = Options::of(&parts.uri)?;
+    let prefix = options.take("prefix", |prefix| match prefix.len() {
+        ..=STATE_NAME_BYTES_MAX => Ok(prefix.to_owned()),
+        found => Err(format!("found {found} bytes, but a name has at most {STATE_NAME_BYTES_MAX}")),
+    });
+    let prefix = &prefix?.unwrap_or_default();
+    options.finish("prefix")?;
+    let accepts = reader.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
+    if accepts.contains(EVENTS) {
+        return reader.follow(prefix).await;
+    }
+
+    let _turn = reserve(&reader.gate.snapshots.reads, 1).await?;
+    let read = |state: RoomState| async move { state.list_of(kind, prefix).await };
+    let snapshot = reader.gate.rooms.with_state(&reader.room, read).await??;
+    let pieces = reader.render(snapshot).await?.map(Ok::<_, Infallible>);
+    Ok(([(header::CACHE_CONTROL, "no-store")], json(Body::from_stream(stream::iter(pieces)))).into_response())
+}
+
+/// The room and the revision of the last event that a reader has seen.
+fn last_event(headers: &HeaderMap) -> Result<Option<(RoomId, u64)>, Problem> {
+    let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
+    let parts = id.to_str().ok().and_then(|id| id.split_once('@'));
+    let parsed = parts.and_then(|(revision, room)| Some((room.parse().ok()?, revision.parse().ok()?)));
+    parsed.map(Some).ok_or_else(|| {
+        Problem::invalid(format!(
+            "the {LAST_EVENT} header is invalid: expected the id of the last event, as REVISION@ROOM_ID"
+        ))
+    })
+}
+
+/// The JSON form of an entry. Its value is `text`, or `base64` if it is no UTF-8.
+fn show(entry: &Entry) -> Value {
+    let mut shown = describe(entry);
+    if entry.kind() == StateKind::Schedule {
+        let headers = entry.headers().iter().map(|header| json!({ "name": header.name, "value": header.value }));
+        shown["headers"] = headers.collect();
+    }
+    if let Ok(value) = entry.value() {
+        match std::str::from_utf8(value) {
+            Ok(text) => shown["text"] = text.into(),
+            Err(_) => shown["base64"] = BASE64.encode(value).into(),
+        }
+    }
+    shown
+}
+
+fn piece(text: impl Into<Bytes>) -> Pieces {
+    Box::new(iter::once(text.into()))
+}
+
+/// A caller that reads the entries of a room.
+struct Reader {
+    gate: Arc<Gate>,
+    headers: HeaderMap,
+    room: Subject,
+    kind: StateKind,
+}
+
+impl Reader {
+    fn authorize(&self) -> Result<(), Problem> {
+        self.gate.authorize(&self.headers, Verb::State(Right::to_list(self.kind)), &self.room).map(drop)
+    }
+
+    /// Renders a snapshot as one line of JSON. It counts against the gate's memory until it is sent.
+    async fn render(&self, snapshot: Snapshot) -> Result<Pieces, Problem> {
+        let Snapshot { revision, entries, .. } = snapshot;
+        let bytes: usize = entries.iter().map(|entry| ENTRY_BYTES + entry.value().map_or(0, Bytes::len)).sum();
+        let memory = reserve(&self.gate.snapshots.memory, (bytes >> 10).min(SNAPSHOTS_KIB_MAX / 2)).await?;
+
+        let start = format!(
+            "{{\"schema\":\"unibus.gate.v1.entries\",\"subject\":\"{}\",\"revision\":{revision},\"entries\":[",
+            self.room
+        );
+        let entries = entries.into_iter().enumerate().map(|(at, entry)| {
+            let comma = if at > 0 { "," } else { "" };
+            Bytes::from(format!("{comma}{}", show(&entry)))
+        });
+        let end = iter::once_with(move || {
+            drop(memory);
+            Bytes::from_static(b"]}\n")
+        });
+        Ok(Box::new(piece(start).chain(entries).chain(end)))
+    }
+
+    /// Renders an event. Names and values are on one line of JSON, so they can neither end an event nor begin one.
+    async fn event(&self, room: RoomId, change: Change) -> Result<Pieces, Problem> {
+        // A reader that is cut off within an event has not seen its id yet.
+        let id = format!("id: {}@{room}\n\n", change.revision());
+        let (name, data) = match change {
+            Change::Snapshot(snapshot) => ("snapshot", self.render(snapshot).await?),
+            Change::Put(entry) => ("put", piece(format!("{}\n", show(&entry)))),
+            Change::Removed { name, revision, user } => {
+                ("removed", piece(format!("{}\n", json!({ "name": name, "revision": revision, "user": user }))))
+            }
+            _ => return Ok(Box::new(iter::empty())),
+        };
+        Ok(Box::new(piece(format!("event: {name}\ndata: ")).chain(data).chain(piece(id))))
+    }
+
+    /// Answers with events. An error before the first one gets a status.
+    async fn follow(self, prefix: &str) -> Answered {
+        let last = last_event(&self.headers)?;
+        let kind = self.kind;
+        let begin = |state: RoomState| async move {
+            let room = state.room_id();
+            let mut watch = state.watch_of(kind, prefix);
+            // The changes of a room that was created again do not remove the entries of the earlier one.
+            match last.filter(|(seen, _)| *seen == room) {
+                Some((_, revision)) => Ok((room, None, watch.after(revision))),
+                None => Ok((room, Some(watch.next().await?), watch)),
+            }
+        };
+        let _turn = reserve(&self.gate.snapshots.reads, 1).await?;
+        let (room, snapshot, watch) = self.gate.rooms.with_state(&self.room, begin).await??;
+        let first = match snapshot {
+            Some(snapshot) => self.event(room, snapshot).await?,
+            None => piece(":\n\n"),
+        };
+
+        let rest = stream::unfold(Some((self, changes(watch))), move |open| async move {
+            let (reader, mut changes) = open?;
+            let change = tokio::select! {
+                change = changes.next() => change,
+                () = tokio::time::sleep(BEAT) => None,
+                () = reader.gate.stop.wanted() => return None,
+            };
+            Some(match reader.event_or_beat(room, change).await {
+                Ok(pieces) => (pieces, Some((reader, changes))),
+                Err(problem) => (piece(error_event(&problem, None)), None),
+            })
+        });
+        let pieces = stream::iter(first).chain(rest.flat_map(stream::iter)).map(Ok::<_, Infallible>);
+        Ok((EVENTS_HEAD, Body::from_stream(pieces)).into_response())
+    }
+
+    /// Renders a change, or else a sign of life, unless the token has been withdrawn.
+    async fn event_or_beat(&self, room: RoomId, change: Option<Result<Change, StateError>>) -> Result<Pieces, Problem> {
+        self.authorize()?;
+        match change {
+            Some(change) => self.event(room, change?).await,
+            None => Ok(piece(":\n\n")),
+        }
+    }
+}
+
+/// The items of a watch. The stream keeps its progress, so a sign of life does not restart a slow snapshot.
+fn changes(watch: Watch) -> BoxStream<'static, Result<Change, StateError>> {
+    stream::unfold(watch, |mut watch| async move { Some((watch.next().await, watch)) }).boxed()
+}

@@ -1,0 +1,294 @@
+//! The tools for keys, locks and schedules. A model gets them only for the rooms that the command line names.
+
+use std::time::Duration;
+
+use rmcp::model::{JsonObject, Tool, ToolAnnotations};
+use serde_json::{Value, json};
+use unibus_client::state::{Entry, Fence, RoomState, StateError, StateKind, Write, Written};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::LOCK_TTL_MAX;
+use unibus_proto::subject::{Subject, SubjectFilter};
+
+use super::arguments::{read, schema};
+use super::letter::{TEXT_MAX, fitting};
+use super::state_arguments::{
+    DeleteKeyArguments, GetKeyArguments, ListArguments, LockArguments, PutKeyArguments, ScheduleArguments,
+    UnlockArguments, UnscheduleArguments,
+};
+use super::tools::{Found, LIMIT, own, subject};
+use crate::args::StateRights;
+use crate::commands::state::failure;
+use crate::exit::{Failure, Result};
+use crate::rooms::room::Rooms;
+use crate::rooms::state::{Right, Timing, describe};
+use crate::time::rfc3339;
+
+/// Characters of a value that a list shows.
+const PREVIEW_MAX: usize = 300;
+
+/// The effect of a tool, for hosts that ask before they call one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Reads,
+    Adds,
+    Destroys,
+}
+
+/// The tools that a host lists: those of each right that the model has in some room.
+pub fn list(rights: &StateRights) -> Vec<Tool> {
+    let mut tools = Vec::new();
+    let mut add = |right: Right, name: &'static str, schema: JsonObject, effect: Effect, about: &str| {
+        let rooms: Vec<_> = right.rooms(rights).iter().map(SubjectFilter::as_str).collect();
+        if !rooms.is_empty() {
+            let annotations =
+                ToolAnnotations::new().read_only(effect == Effect::Reads).destructive(effect == Effect::Destroys);
+            let about = format!("{about} Allowed rooms: {}", rooms.join(", "));
+            tools.push(Tool::new(name, about, schema).annotate(annotations.open_world(true)));
+        }
+    };
+    add(
+        Right::ReadKeys,
+        "get_key",
+        schema::<GetKeyArguments>(),
+        Effect::Reads,
+        "Returns the current value of a key with its revision. `entry` is null if the key does not exist.",
+    );
+    add(
+        Right::ReadKeys,
+        "list_keys",
+        schema::<ListArguments>(),
+        Effect::Reads,
+        "Lists the keys of a room by name, each with the beginning of its value.",
+    );
+    add(
+        Right::WriteKeys,
+        "put_key",
+        schema::<PutKeyArguments>(),
+        Effect::Destroys,
+        "Replaces the whole value of a key. If others may write it too, pass the revision that you have read as \
+         `if_revision`, and read it again after CONDITION_FAILED.",
+    );
+    add(Right::WriteKeys, "delete_key", schema::<DeleteKeyArguments>(), Effect::Destroys, "Deletes a key.");
+    add(
+        Right::Locks,
+        "lock",
+        schema::<LockArguments>(),
+        Effect::Adds,
+        "Acquires a lock and returns its fencing token. The lock expires after `ttl_seconds`, unless you renew it in \
+         time by calling this tool with that token. After LOCK_LOST, stop the work that it guards.",
+    );
+    add(Right::Locks, "unlock", schema::<UnlockArguments>(), Effect::Adds, "Releases a lock that you hold.");
+    add(Right::Locks, "list_locks", schema::<ListArguments>(), Effect::Reads, "Lists the held locks of a room.");
+    add(
+        Right::Schedules,
+        "schedule",
+        schema::<ScheduleArguments>(),
+        Effect::Destroys,
+        "Has a message sent into a room later, once or repeatedly, also while you are not running. Give one of \
+         `in_seconds`, `at`, `every_seconds` and `cron`. It replaces a schedule of the same name.",
+    );
+    add(Right::Schedules, "unschedule", schema::<UnscheduleArguments>(), Effect::Destroys, "Removes a schedule.");
+    add(
+        Right::Schedules,
+        "list_schedules",
+        schema::<ListArguments>(),
+        Effect::Reads,
+        "Lists the schedules of a room, each with its next time.",
+    );
+    tools
+}
+
+/// The state of the rooms that a model may use.
+pub struct StateTools<'a> {
+    /// The open rooms.
+    pub rooms: &'a Rooms,
+    /// The rights of the model.
+    pub rights: &'a StateRights,
+}
+
+impl StateTools<'_> {
+    /// Calls a tool; `None` if there is none of this name.
+    pub async fn call(&self, name: &str, given: JsonObject) -> Result<Option<Found>> {
+        Ok(Some(match name {
+            "get_key" => self.get_key(read(name, given)?).await?,
+            "list_keys" => self.list(StateKind::Key, read(name, given)?).await?,
+            "put_key" => self.put_key(read(name, given)?).await?,
+            "delete_key" => self.delete_key(read(name, given)?).await?,
+            "lock" => self.lock(read(name, given)?).await?,
+            "unlock" => self.unlock(read(name, given)?).await?,
+            "list_locks" => self.list(StateKind::Lock, read(name, given)?).await?,
+            "schedule" => self.schedule(read(name, given)?).await?,
+            "unschedule" => self.unschedule(read(name, given)?).await?,
+            "list_schedules" => self.list(StateKind::Schedule, read(name, given)?).await?,
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Parses a room, in which the model must have a right.
+    fn authorize(&self, right: Right, room: &str) -> Result<Subject> {
+        let room = subject(room)?;
+        if right.rooms(self.rights).iter().any(|filter| filter.matches(&room)) {
+            return Ok(room);
+        }
+        let option = right.as_str().replace('_', "-");
+        let message = format!("room {room}: this server was not started with a --{option} filter that matches it");
+        Err(Failure::of_code(ErrorCode::Forbidden, message)
+            .remedy("use one of the rooms in the tool's description, or tell the person who runs you"))
+    }
+
+    async fn with_state<T, F>(&self, room: &Subject, call: impl Fn(RoomState) -> F) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<T, StateError>>,
+    {
+        self.rooms.with_state(room, call).await?.map_err(explain)
+    }
+
+    async fn write(
+        &self,
+        room: &Subject,
+        if_revision: Option<u64>,
+        fence: Option<Fence>,
+        write: impl Fn(&RoomState) -> Write,
+    ) -> Result<Written> {
+        let call = |state: RoomState| {
+            let write = if_revision.into_iter().fold(write(&state), Write::if_revision);
+            fence.iter().cloned().fold(write, Write::fence).into_future()
+        };
+        self.with_state(room, call).await
+    }
+
+    async fn get_key(&self, GetKeyArguments { room, name, offset }: GetKeyArguments) -> Result<Found> {
+        let room = self.authorize(Right::ReadKeys, &room)?;
+        let name = &name;
+        let entry = self.with_state(&room, |state| async move { state.get(name).await }).await?;
+        let shown = entry.map(|entry| show(&entry, offset.unwrap_or(0) as usize, TEXT_MAX));
+        Ok(Found { is_foreign: shown.is_some(), value: json!({ "entry": shown }) })
+    }
+
+    async fn list(
+        &self,
+        kind: StateKind,
+        ListArguments { room, prefix, after, limit }: ListArguments,
+    ) -> Result<Found> {
+        let room = self.authorize(Right::to_list(kind), &room)?;
+        let prefix = &prefix.unwrap_or_default();
+        let snapshot = self.with_state(&room, |state| async move { state.list_of(kind, prefix).await }).await?;
+
+        let after = after.unwrap_or_default();
+        let rest = &snapshot.entries[snapshot.entries.partition_point(|entry| entry.name <= after)..];
+        let limit = limit.unwrap_or(LIMIT).max(1) as usize;
+        let mut shown: Vec<_> = rest.iter().take(limit).map(|entry| show(entry, 0, PREVIEW_MAX)).collect();
+        shown.truncate(fitting(&shown));
+        let value = json!({ "entries": shown, "more": shown.len() < rest.len() });
+        Ok(Found { value, is_foreign: !shown.is_empty() })
+    }
+
+    async fn put_key(&self, arguments: PutKeyArguments) -> Result<Found> {
+        let PutKeyArguments { room, name, text, if_revision, ttl_seconds, lock, fencing_token } = arguments;
+        let room = self.authorize(Right::WriteKeys, &room)?;
+        let put = |state: &RoomState| seconds(ttl_seconds).into_iter().fold(state.put(&name, text.clone()), Write::ttl);
+        let written = self.write(&room, if_revision, fence(lock, fencing_token)?, put).await?;
+        own(json!({ "revision": written.revision, "expires": written.due_ms.map(rfc3339) }))
+    }
+
+    async fn delete_key(&self, arguments: DeleteKeyArguments) -> Result<Found> {
+        let DeleteKeyArguments { room, name, if_revision, lock, fencing_token } = arguments;
+        let room = self.authorize(Right::WriteKeys, &room)?;
+        let written = self.write(&room, if_revision, fence(lock, fencing_token)?, |state| state.delete(&name)).await?;
+        own(json!({ "deleted": written.revision > 0 }))
+    }
+
+    /// The server does not renew a lock by itself, because a model that forgets it would hold it for ever.
+    async fn lock(&self, arguments: LockArguments) -> Result<Found> {
+        let LockArguments { room, name, ttl_seconds, wait_seconds, fencing_token } = arguments;
+        let room = self.authorize(Right::Locks, &room)?;
+        if let Some(token) = fencing_token.filter(|token| *token > 0) {
+            let fence = &Fence { lock: name, token };
+            self.with_state(&room, |state| async move { state.renew_lock(fence.clone()).await }).await?;
+            return own(json!({ "fencing_token": token }));
+        }
+
+        let ttl = seconds(ttl_seconds).unwrap_or(LOCK_TTL_MAX);
+        let wait = seconds(wait_seconds).unwrap_or_default();
+        let lock = self.with_state(&room, |state| state.lock(&name).ttl(ttl).wait(wait).into_future()).await?;
+        own(json!({ "fencing_token": lock.detach().token, "ttl_seconds": ttl.as_secs() }))
+    }
+
+    async fn unlock(&self, UnlockArguments { room, name, fencing_token }: UnlockArguments) -> Result<Found> {
+        let room = self.authorize(Right::Locks, &room)?;
+        self.rooms.release_own(&room, &Fence { lock: name, token: fencing_token }).await?.map_err(explain)?;
+        own(json!({ "released": true }))
+    }
+
+    async fn schedule(&self, arguments: ScheduleArguments) -> Result<Found> {
+        let ScheduleArguments { room, name, text, in_seconds, at, every_seconds, cron, zone } = arguments;
+        let room = self.authorize(Right::Schedules, &room)?;
+        let timing = Timing {
+            delay: seconds(in_seconds),
+            at: given(at),
+            every: seconds(every_seconds),
+            cron: given(cron),
+            zone: given(zone),
+        };
+        let when = timing.compile("in_seconds, at, every_seconds and cron").map_err(wrong_arguments)?;
+        let written = self.write(&room, None, None, |state| state.schedule(&name, when.clone(), text.clone())).await?;
+        own(json!({ "next": written.due_ms.map(rfc3339) }))
+    }
+
+    async fn unschedule(&self, UnscheduleArguments { room, name }: UnscheduleArguments) -> Result<Found> {
+        let room = self.authorize(Right::Schedules, &room)?;
+        let written = self.write(&room, None, None, |state| state.unschedule(&name)).await?;
+        own(json!({ "deleted": written.revision > 0 }))
+    }
+}
+
+/// Models often give 0 for a number that they do not need.
+fn seconds(seconds: Option<u64>) -> Option<Duration> {
+    seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs)
+}
+
+/// Models often give an empty text for an argument that they do not need.
+fn given(text: Option<String>) -> Option<String> {
+    text.filter(|text| !text.is_empty())
+}
+
+fn fence(lock: Option<String>, token: Option<u64>) -> Result<Option<Fence>> {
+    match (given(lock), token.filter(|token| *token > 0)) {
+        (Some(lock), Some(token)) => Ok(Some(Fence { lock, token })),
+        (None, None) => Ok(None),
+        _ => Err(wrong_arguments("found only one of lock and fencing_token, expected both or neither".into())),
+    }
+}
+
+fn wrong_arguments(message: String) -> Failure {
+    Failure::usage(message).remedy("call the tool again with corrected arguments")
+}
+
+/// Converts an error. A model that is told the holder's token would take it for its own.
+fn explain(error: StateError) -> Failure {
+    let message = match &error {
+        StateError::LockHeld { name, .. } => format!("lock {name:?} is held; try again later, or give wait_seconds"),
+        _ => return failure(error),
+    };
+    Failure { message, ..failure(error) }
+}
+
+/// The form of an entry for a model: `text` has up to `length_max` characters of its value from an offset on.
+fn show(entry: &Entry, offset: usize, length_max: usize) -> Value {
+    let mut shown = describe(entry);
+    let Ok(value) = entry.value() else { return shown };
+    let Ok(text) = std::str::from_utf8(value) else {
+        shown["binary"] = true.into();
+        return shown;
+    };
+    let length = text.chars().count();
+    let end = offset.saturating_add(length_max).min(length);
+    shown["text"] = text.chars().skip(offset).take(length_max).collect::<String>().into();
+    if end < length {
+        shown["cut"] = json!({ "shown_to": end, "length": length });
+        if entry.kind() == StateKind::Key {
+            shown["cut"]["rest"] = "call get_key with this name and offset".into();
+        }
+    }
+    shown
+}

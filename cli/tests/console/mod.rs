@@ -1,0 +1,8 @@
+//! The console, through plain HTTP. `.ci/console` tests it in a browser.
+
+mod guards;
+mod http;
+mod messages;
+mod people;
+mod rooms;
+mod state;

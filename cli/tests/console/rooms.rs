@@ -1,0 +1,217 @@
+//! The pages of rooms, consumers and agents, and `export` and `apply`.
+
+use serde_json::{Value, json};
+
+use super::http::{Console, Form, between, unescape};
+use crate::node::{Node, until};
+
+/// Adds the user bob, with a profile of that name.
+fn add_bob(node: &Node) {
+    let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
+    let address = &profile["nodes"][0];
+    node.ok("profile use dev && u identity new bob && u user add bob --key bob.pub");
+    node.ok(&format!("profile add bob --identity bob.identity --ca plan/n1/client-ca.crt --node {address}"));
+}
+
+fn object(node: &Node, command: &str) -> Value {
+    serde_json::from_str(&node.ok(&format!("{command} --json"))).unwrap()
+}
+
+/// The link of the button with this text.
+#[track_caller]
+fn button(html: &str, text: &str) -> String {
+    let (before, _) = html.split_once(&format!("\">{text}</a>")).unwrap_or_else(|| panic!("{text}: {html}"));
+    unescape(before.rsplit_once("href=\"").unwrap().1)
+}
+
+/// The form behind the first button with this text after `marker`.
+#[track_caller]
+fn form_after(console: &Console, page: &str, marker: &str, text: &str, action: &str) -> Form {
+    let html = console.page(page);
+    Form::of(&console.page(&button(html.split_once(marker).unwrap().1, text)), action)
+}
+
+#[test]
+fn rooms_are_created_changed_and_removed() {
+    let node = Node::start();
+    add_bob(&node);
+    let console = Console::start(&node, &[]);
+    assert!(console.page("rooms").contains("No rooms yet"));
+
+    console.act("rooms", "room-create", &[("subject", "team.notes"), ("share-history", "on"), ("retain-age", "7d")]);
+    let policy = || object(&node, "room info team.notes")["policy"].clone();
+    assert_eq!((&policy()["encrypt"], &policy()["share_history"]), (&json!(true), &json!(true)));
+    assert!(console.get("rooms/team.notes").header("location").ends_with("/rooms/team.notes/messages"));
+    let refused = console.submit(&console.form("rooms", "room-create"), &[("subject", "<b>")]).expect(422);
+    assert!(!refused.contains("<b>"), "{refused}");
+
+    let members = "rooms/team.notes/members";
+    let roles = || node.ok("room member list team.notes | cut -f1,2");
+    let of_bob = |text, action| form_after(&console, members, ">bob</a>", text, action);
+    let added = console.act(members, "member-add", &[("user", "bob"), ("role", "reader")]);
+    assert_eq!(roles(), "alice\tadmin\nbob\treader\n");
+    assert!(added.contains(node.ok("room member list team.notes | tail -1 | cut -f4").trim()), "{added}");
+    node.ok("pub team.notes one && u pub team.notes two");
+    assert!(console.submit(&of_bob("Share keys", "member-share"), &[]).done().contains("shared "));
+    console.submit(&of_bob("Change role", "member-role"), &[("role", "member")]).done();
+    assert_eq!(roles(), "alice\tadmin\nbob\tmember\n");
+    let question = console.submit(&of_bob("Remove", "member-remove"), &[]).expect(200);
+    assert_eq!(roles().lines().count(), 2);
+    console.submit(&Form::of(&question, "member-remove"), &[("_typed", "bob")]).done();
+    assert_eq!(roles(), "alice\tadmin\n");
+
+    let settings = "rooms/team.notes/settings";
+    let changed = console.act_and_confirm(settings, "room-retention", &[("retain-bytes", "1GiB")], "team.notes");
+    assert!(changed.contains("<dd>7d</dd>") && changed.contains("<dd>1.0 GiB</dd>"), "{changed}");
+    console.act(settings, "room-access", &[("share-history", "false")]);
+    assert_eq!(policy()["share_history"], false);
+    console.act_and_confirm(settings, "room-purge", &[("before", "latest")], "team.notes");
+    assert_eq!(node.ok("sub team.notes --from earliest --until-end --lines"), "");
+    assert!(console.act_and_confirm(settings, "room-remove", &[], "team.notes").contains("No rooms yet"));
+    for page in [members, settings, "rooms/team.notes/consumers"] {
+        assert!(console.get(page).expect(404).contains("ROOM_NOT_FOUND"));
+    }
+}
+
+#[test]
+fn a_file_is_applied_after_its_dry_run_and_rooms_are_paged() {
+    let node = Node::start();
+    let console = Console::start(&node, &[]);
+    let rooms = || node.ok("room list").lines().count();
+    let apply = console.form("organization", "apply");
+    assert!(console.submit(&apply, &[("file", "[<b>")]).expect(422).contains("nothing was changed"));
+
+    let file: String = (10..62).map(|number| format!("[rooms.\"log.{number}\"]\r\nencrypted = false\r\n")).collect();
+    let question = console.submit(&apply, &[("file", &file)]).expect(200);
+    assert!(question.contains("+ room log.61") && !question.contains("unibusctl console"), "{question}");
+    assert!(question.contains("<strong>Dry run</strong>"), "{question}");
+    assert_eq!(rooms(), 0);
+    console.submit(&Form::of(&question, "apply"), &[("_typed", "apply")]).done();
+    assert_eq!(rooms(), 52);
+
+    let first = console.page("rooms?filter=log.%3E");
+    let second = console.page(&button(&first, "Next"));
+    let listed = |html: &str| html.matches("href=\"rooms/log.").count();
+    assert_eq!((listed(&first), listed(&second)), (50, 2));
+    assert!(second.contains(">log.60<") && !second.contains(">Next<"), "{second}");
+    assert_eq!(button(&console.page("rooms?filter=log"), "Try log.&gt;"), "rooms?filter=log.%3E");
+    assert!(!console.page("rooms?filter=%3Cb%3E").contains("<b>"));
+
+    let export = console.get("organization/export");
+    assert!(export.header("content-disposition").starts_with("attachment"));
+    assert_eq!(export.text(), node.ok("export"));
+    let fewer = export.text().replace("log.61", "other");
+    let upload = console.form("organization", "apply-file");
+    let question = console.upload(&upload, &[("remove", "rooms")], ("file", "org.toml", fewer.as_bytes())).expect(200);
+    assert!(question.contains("- room log.61"), "{question}");
+    node.ok("room create precious");
+    let refusal = console.submit(&Form::of(&question, "apply-file"), &[("_typed", "apply")]).expect(422);
+    assert!(refusal.contains("has changed since the dry run"), "{refusal}");
+    assert_eq!(node.ok("room list | tail -2 | cut -f1"), "log.61\nprecious\n");
+    let again = Form::of(&refusal, "apply-file");
+    let question = console.upload(&again, &[("remove", "rooms")], ("file", "org.toml", fewer.as_bytes())).expect(200);
+    assert!(question.contains("- room precious"), "{question}");
+    console.submit(&Form::of(&question, "apply-file"), &[("_typed", "apply")]).done();
+    assert_eq!(node.ok("room list | tail -2 | cut -f1"), "log.60\nother\n");
+
+    Console::start(&node, &["--no-bodies"]).get("organization/export").expect(403);
+}
+
+#[test]
+fn the_dead_letters_of_another_user_are_read_and_repaired() {
+    let node = Node::start();
+    add_bob(&node);
+    node.ok("room create jobs && u room create failed && u room member add jobs bob");
+    node.ok("--profile bob consumer put jobs w --from earliest --deliveries-max 1");
+    node.ok("pub jobs '<b>secret</b>' && seq 22 | u pub jobs --lines");
+    let of_bob = || object(&node, "--profile bob consumer list jobs")["consumers"][0].clone();
+    let fail = |dead: u64| {
+        until("the jobs are dead", || {
+            node.shell("u --profile bob consume jobs w --until-empty --parallel 8 -- false");
+            (of_bob()["dead"] == dead).then_some(())
+        });
+    };
+    fail(23);
+    // The user's own consumer has the same name, and must not be taken for that of bob.
+    node.ok("consumer put jobs w");
+    let console = Console::start(&node, &[]);
+    let page = "rooms/jobs/consumers/w?owner=bob";
+
+    let before = of_bob();
+    assert!(console.page("consumers").contains(page) && console.page("rooms/jobs/consumers").contains(page));
+    let first = console.page(page);
+    assert!(first.contains("&lt;b&gt;secret&lt;/b&gt;") && !first.contains("<b>"), "{first}");
+    let reason = node.ok("consumer dead list jobs w --owner bob | head -1 | cut -f4");
+    assert!(unescape(&first).contains(reason.trim()), "{reason}: {first}");
+    let second = console.page(&button(&first, "Next"));
+    assert_eq!([&first, &second].map(|html| html.matches(">Retry</a>").count()), [20, 3]);
+    let hidden = Console::start(&node, &["--no-bodies"]).page(page);
+    assert!(!hidden.contains("secret") && hidden.contains("hidden, 13 B"), "{hidden}");
+    assert_eq!(of_bob(), before, "looking takes nothing");
+
+    console.act(page, "dead-move", &[("to", "failed")]);
+    assert_eq!(node.ok("sub failed --from earliest --until-end --lines"), "<b>secret</b>\n");
+    let update = console.page(&unescape(between(&first, "data-refresh=\"", "\"").unwrap()));
+    assert!(!update.contains(">Retry</a>") && !update.contains("listed%3D"), "{update}");
+    assert_eq!(button(&update, "Show the current ones"), page);
+    console.act_and_confirm(page, "dead-drop", &[], "w");
+    console.act(page, "dead-retry", &[]);
+    assert_eq!((&of_bob()["dead"], &of_bob()["unacked"]), (&json!(20), &json!(1)));
+    console.act(page, "dead-move-all", &[("to", "failed")]);
+    assert_eq!(node.ok("sub failed --from earliest --until-end --lines").lines().count(), 21);
+    fail(1);
+    console.act(page, "dead-retry-all", &[]);
+    assert_eq!((&of_bob()["dead"], &of_bob()["unacked"]), (&json!(0), &json!(1)));
+    fail(1);
+    console.act_and_confirm(page, "dead-drop-all", &[], "w");
+    assert_eq!((&of_bob()["dead"], &of_bob()["unacked"]), (&json!(0), &json!(0)));
+}
+
+#[test]
+fn consumers_and_agents_are_managed() {
+    let node = Node::start();
+    node.ok("room create jobs.in --plaintext && seq 3 | u pub jobs.in --lines");
+    let console = Console::start(&node, &[]);
+    let page = "rooms/jobs.in/consumers/w";
+    let consumer = || object(&node, "consumer list jobs.in")["consumers"][0].clone();
+
+    console.act("rooms/jobs.in/consumers", "consumer-create", &[("name", "w"), ("from", "earliest")]);
+    let create = console.form("rooms/jobs.in/consumers", "consumer-create");
+    assert!(console.submit(&create, &[("name", "w"), ("from", "3")]).expect(422).contains("ALREADY_EXISTS"));
+    console.act(page, "consumer-change", &[("retry", "1h")]);
+    assert_eq!((&consumer()["backlog"], &consumer()["retry_ms"]), (&json!(3), &json!(3_600_000)));
+    assert!(console.act(page, "consumer-pause", &[]).contains("The consumer is paused"));
+    console.act(page, "consumer-resume", &[]);
+    assert_eq!(consumer()["paused"], false);
+    node.shell("u consume jobs.in w --until-empty -- false");
+    assert_eq!(consumer()["waiting"], 3);
+    console.act(page, "consumer-hasten", &[]);
+    assert_eq!(node.ok("consume jobs.in w --count 3 --lines"), "1\n2\n3\n");
+    console.act_and_confirm(page, "consumer-reset", &[("to", "2")], "w");
+    assert_eq!(consumer()["backlog"], 2);
+    console.act_and_confirm(page, "consumer-remove", &[], "w");
+    console.get(page).expect(404);
+
+    console.act("consumers", "consumer-create", &[("subject", "jobs.>"), ("name", "all")]);
+    console.act("consumers", "consumer-pause", &[]);
+    assert_eq!((&consumer()["name"], &consumer()["paused"]), (&json!("all"), &json!(true)));
+    assert!(console.act_and_confirm("consumers", "consumer-remove", &[], "all").contains("No consumers yet"));
+
+    assert!(console.page("agents").contains("No agents yet"));
+    let tilde = console.submit(&console.form("agents", "agent-new"), &[("name", "scout"), ("out", "~/agents")]);
+    assert!(tilde.expect(422).contains("enter the full path"));
+    assert!(console.act("agents", "agent-new", &[("name", "scout")]).contains(">away<"));
+    let asked = console.submit(&console.form("agents", "agent-ask"), &[("task", "dig"), ("wait", "1s")]).expect(200);
+    assert!(asked.contains("the task is stored") && asked.contains("consumers/inbox?owner=scout\">1<"), "{asked}");
+    assert_eq!(button(&asked, "Answers to you"), "rooms/agent.scout.to.alice/conversation");
+    assert!(node.ok("--profile scout consume agent.scout.in inbox --count 1 --raw").contains("dig"));
+    let mut listener = node.spawn(&["--profile", "scout", "sub", "agent.scout.live"]);
+    until("the agent is alive", || console.page("agents").contains(">alive<").then_some(()));
+    listener.kill().unwrap();
+    listener.wait().unwrap();
+
+    // A user who may only publish to the inbox can still use a filter that selects it.
+    add_bob(&node);
+    node.ok("room member add jobs.in bob && u --profile bob consumer put '>' own");
+    assert_eq!(node.ok("--profile bob consumer list '>' --all | cut -f1-3"), "jobs.in\tbob\town\n");
+}

@@ -1,0 +1,147 @@
+//! The pages of keys, locks and schedules.
+
+use super::http::{Console, Form, between, unescape};
+use crate::node::{Node, until};
+
+const KEYS: &str = "rooms/shop/keys";
+
+fn key_page(name: &str) -> String {
+    format!("rooms/shop/key?{}", form_urlencoded::Serializer::new(String::new()).append_pair("name", name).finish())
+}
+
+/// The text and the time to live that a browser would submit for the editor of a page.
+fn prefilled(html: &str) -> (String, String) {
+    let area = between(html, "<textarea", "</textarea>").unwrap().split_once(">\n").unwrap().1;
+    (unescape(area).replace('\n', "\r\n"), between(html, "name=\"ttl\" value=\"", "\"").unwrap().into())
+}
+
+#[test]
+fn an_edit_keeps_bytes_and_time_to_live_and_overwrites_no_other_change() {
+    let node = Node::start();
+    node.ok("room create shop");
+    node.ok("room create empty");
+    let console = Console::start(&node, &[]);
+    assert!(console.page(KEYS).contains("This room has no keys"));
+
+    let name = "<i>db/password&";
+    let page = key_page(name);
+    let value = "\n </textarea><b>s3cret \t\n";
+    let typed = value.replace('\n', "\r\n");
+    let html = console.act(KEYS, "key-create", &[("key", name), ("value", &typed), ("ttl", "90m")]);
+    assert!(html.contains("&lt;b&gt;s3cret") && !html.contains("<b>") && !html.contains("<i>"), "{html}");
+    let get = || node.ok(&format!("kv get shop '{name}'"));
+    assert_eq!(get(), value);
+    let again = console.submit(&console.form(KEYS, "key-create"), &[("key", name), ("value", "other")]);
+    assert!(again.expect(422).contains("CONDITION_FAILED"));
+    let list = console.page(KEYS);
+    assert!(list.contains("&lt;i&gt;db/password&amp;") && !list.contains("s3cret"), "{list}");
+    let rooms = console.page("state");
+    assert!(rooms.find("rooms/shop/keys\">1<").unwrap() < rooms.find("rooms/empty/keys").unwrap(), "{rooms}");
+
+    // Saving the form untouched changes only the revision.
+    let html = console.page(&page);
+    let (text, ttl) = prefilled(&html);
+    let stale = Form::of(&html, "key-edit");
+    let html = console.act(&page, "key-edit", &[("value", &text), ("ttl", &ttl)]);
+    assert_eq!((get().as_str(), prefilled(&html).1.as_str()), (value, "90m"));
+    let refused = console.submit(&stale, &[("value", "late")]).expect(422);
+    assert!(refused.contains("CONDITION_FAILED") && refused.contains("late</textarea>"), "{refused}");
+    assert_eq!(get(), value);
+
+    for bytes in [&b"one\r\ntwo"[..], b"\xff\x00\r\n"] {
+        let html = console.upload(&console.form(&page, "key-upload"), &[], ("value", "file", bytes)).done();
+        assert!(!html.contains("<textarea") && html.contains("A text box would change this value"), "{html}");
+        let file = console.get(&page.replace("key?", "key/value?"));
+        assert_eq!((&file.bytes[..], file.header("content-type")), (bytes, "application/octet-stream"));
+        assert_eq!(file.header("content-disposition"), "attachment; filename*=UTF-8''password%26");
+    }
+    let large = console.upload(&console.form(&page, "key-upload"), &[], ("value", "file", &vec![b'x'; 1 << 20]));
+    assert!(large.expect(422).contains("64 KiB"));
+
+    node.ok(&format!("kv put shop '{name}2' neighbour"));
+    let stale = console.form(&page, "key-delete");
+    node.ok(&format!("kv put shop '{name}' newest"));
+    assert!(console.submit(&stale, &[("_typed", name)]).expect(422).contains("CONDITION_FAILED"));
+    console.act_and_confirm(&page, "key-delete", &[], name);
+    assert!(node.shell(&format!("u kv get shop '{name}'")).err.contains("KEY_NOT_FOUND"));
+    let html = console.page(&page);
+    assert!(html.contains("This key does not exist") && !html.contains("neighbour"), "{html}");
+    let places = [">deleted<", "newest", "binary, 4 B", "s3cret"].map(|text| html.find(text).expect(text));
+    assert!(places.is_sorted() && html.matches(">written<").count() == 5, "{html}");
+
+    console.act(KEYS, "key-create", &[("key", "--yes"), ("value", "-")]);
+    assert_eq!(node.ok("kv get shop -- --yes"), "-");
+
+    // Bob joins while no member is running who could give the new device the encryption key.
+    node.ok("user invite bob --room shop > token");
+    node.ok("join token --name bob");
+    let of_bob = Console::start(&node, &["--profile", "bob"]);
+    assert!(of_bob.page(KEYS).contains("unreadable: KEY_PENDING"));
+    let html = of_bob.page(&key_page("--yes"));
+    assert!(html.contains("unibusctl kv share shop") && !html.contains("does not exist"), "{html}");
+    assert!(!html.contains("<textarea"), "{html}");
+}
+
+#[test]
+fn lists_are_paged_locks_are_broken_and_no_bodies_hides_all_values() {
+    let node = Node::start();
+    node.ok("room create shop");
+    let console = Console::start(&node, &[]);
+    let create = console.form(KEYS, "key-create");
+    for number in 0..=100 {
+        console.submit(&create, &[("key", &format!("k{number:03}")), ("value", "s3cret")]).done();
+    }
+    let first = console.page(KEYS);
+    assert!(first.contains(">k099<") && !first.contains(">k100<") && first.contains("keys?after=k099"), "{first}");
+    let second = console.page(&format!("{KEYS}?after=k099"));
+    assert!(second.contains(">k100<") && !second.contains(">k099<") && !second.contains("Next page"), "{second}");
+    assert_eq!(console.page(&format!("{KEYS}?prefix=k05")).matches("key?name=").count(), 10);
+
+    let schedules = "rooms/shop/schedules";
+    let times = [("cron", "30 2 1 1 *"), ("zone", "Europe/Berlin"), ("header", "kind:s3cret-header")];
+    let values = [&[("name", "<u>yearly"), ("body", "<b>s3cret")], &times[..]].concat();
+    let html = console.act(schedules, "schedule-put", &values);
+    assert!(html.contains("30 2 1 1 * in Europe/Berlin") && html.contains("&lt;b&gt;s3cret"), "{html}");
+    assert!(html.contains("s3cret-header") && !html.contains("<u>"), "{html}");
+    assert!(node.ok("schedule list shop --bodies").ends_with("\t<b>s3cret\n"));
+    let form = console.form(schedules, "schedule-put");
+    assert!(console.submit(&form, &[("name", "-x"), ("in", "1h")]).expect(422).contains("begin with a dash"));
+    assert!(console.submit(&form, &[("name", "never")]).expect(422).contains("--every"));
+
+    let locks = "rooms/shop/locks";
+    let mut holder = node.spawn(&["lock", "shop/leader", "--ttl", "5m", "--value", "<b>s3cret", "--", "sleep", "600"]);
+    let held = until("the lock is held", || Some(node.ok("lock list shop")).filter(|list| !list.is_empty()));
+    let token = held.split('\t').nth(1).unwrap();
+    let html = console.page(locks);
+    assert!(html.contains(token) && html.contains("&lt;b&gt;s3cret"), "{html}");
+
+    let blind = Console::start(&node, &["--no-bodies"]);
+    for page in [&key_page("k000"), locks, schedules] {
+        let html = blind.page(page);
+        assert!(html.contains("hidden, ") && !html.contains("s3cret"), "{html}");
+    }
+    assert!(!blind.get("rooms/shop/key/value?name=k000").expect(403).contains("s3cret"));
+
+    let stale = console.form(locks, "lock-break");
+    console.act_and_confirm(locks, "lock-break", &[], "leader");
+    assert_eq!(node.ok("lock list shop"), "");
+    let mut successor = node.spawn(&["lock", "shop/leader", "--ttl", "5m", "--", "sleep", "600"]);
+    let held = until("it is held again", || Some(node.ok("lock list shop")).filter(|list| !list.is_empty()));
+    assert!(console.submit(&stale, &[("_typed", "leader")]).expect(422).contains("released it meanwhile"));
+    assert_eq!(node.ok("lock list shop"), held);
+    for process in [&mut holder, &mut successor] {
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
+
+    let stale = console.form(schedules, "schedule-remove");
+    node.ok("schedule put shop '<u>yearly' other --in 9d");
+    assert!(console.submit(&stale, &[("_typed", "<u>yearly")]).expect(422).contains("CONDITION_FAILED"));
+    console.act_and_confirm(schedules, "schedule-remove", &[], "<u>yearly");
+    assert_eq!(node.ok("schedule list shop"), "");
+
+    node.ok("room remove shop --yes");
+    for page in [KEYS, &key_page("k000"), locks, schedules] {
+        assert!(console.get(page).expect(404).contains("ROOM_NOT_FOUND"));
+    }
+}
