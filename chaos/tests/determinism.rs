@@ -52,6 +52,7 @@ fn p8_keys_are_taken_once_while_their_leaders_die() {
 fn p7_nodes_that_lie_to_a_member_are_found_out() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "lying-nodes"]);
     assert!(passed && output.contains("lie-found-out 27"), "{output}");
+    assert!(output.contains("state-lie-refused 66"), "{output}");
 }
 
 #[test]

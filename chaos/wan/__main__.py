@@ -17,9 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster import NODE_PAIRS, NODES, USERS, Cluster, Failed
+from nats import beside_nats
 from network import Link, Network, Unavailable
-from parts import PARTS, Figure, Settings
+from parts import MESSAGE_PARTS, Figure, Settings
+from state import STATE_PARTS
 
+PARTS = MESSAGE_PARTS | STATE_PARTS | {"nats": beside_nats}
 CELLS = ",".join(f"{trips}:{loss}" for trips in ["20", "80", "100", "200", "300", "20/200/200"] for loss in [0, 1])
 MEASURED_PARTS = "idle,latency,file,catch-up,failover"
 # A client in the same region as the nodes.

@@ -91,6 +91,8 @@ class Cluster:
         self.network = network
         self.folder = folder
         self.nodes: dict[str, Program] = {}
+        # Variables that each later program of a host gets.
+        self.environments: dict[str, dict[str, str]] = {host: {} for host in network.hosts}
         self._binaries = binaries
         self._programs: list[Program] = []
         self._numbers = itertools.count()
@@ -109,6 +111,7 @@ class Cluster:
         words = ["setpriv", "--pdeathsig", "KILL", str(self._binaries / name), *arguments]
         env = {key: value for key, value in os.environ.items() if key == "PATH" or key.startswith("UNIBUS_NODE_")}
         env["HOME"] = str(self.folder / host)
+        env.update(self.environments[host])
         with output.open("wb") as out, errors.open("wb") as err:
             process = self.network.hosts[host].call(
                 lambda: subprocess.Popen(words, cwd=self.folder, env=env, stdin=subprocess.PIPE, stdout=out, stderr=err)
@@ -185,6 +188,11 @@ class Cluster:
 
     def applied(self, node: str, room: Room) -> int:
         return self._metric(node, "applied_index").get(room.group, 0)
+
+    def clock_offsets(self, node: str) -> list[float]:
+        """The seconds by which the other nodes' clocks are ahead, as a node has measured them."""
+        pattern = r"^unibus_peer_clock_offset_seconds{[^}]*} (\S+)"
+        return [float(value) for value in re.findall(pattern, self._get(node, "/metrics"), re.MULTILINE)]
 
     def _metric(self, node: str, name: str) -> dict[str, int]:
         pattern = rf'^unibus_group_{name}{{[^}}]*group="(\w+)"[^}}]*}} (\d+)'

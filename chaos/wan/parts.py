@@ -243,7 +243,7 @@ def log_file(cluster: Cluster, _: Settings) -> Iterator[Figure]:
 
 
 # In the order in which they run: parts without faults come first.
-PARTS: dict[str, Callable[[Cluster, Settings], Iterator[Figure]]] = {
+MESSAGE_PARTS: dict[str, Callable[[Cluster, Settings], Iterator[Figure]]] = {
     "check-host": check_host,
     "idle": idle,
     "latency": latency,

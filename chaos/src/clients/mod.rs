@@ -13,6 +13,7 @@ pub(crate) mod log_time;
 mod lost_answers;
 pub(crate) mod registers;
 pub(crate) mod removals;
+pub(crate) mod state;
 pub(crate) mod stolen;
 pub(crate) mod survivors;
 pub mod workload;

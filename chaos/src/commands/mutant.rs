@@ -101,6 +101,18 @@ pub enum Mutant {
     EnableLeaderRestore,
     /// An answer to a heartbeat counts only if it comes before the next heartbeat is due.
     LateHeartbeatsLost,
+    /// A repeated write of a key is judged again.
+    WriteJudgedAgain,
+    /// A node reads keys from its own replica, which may be behind.
+    StateBarrierSkipped,
+    /// Keys expire without a change that watchers see.
+    SilentExpiry,
+    /// Revisions are counted from 1 on, so that fencing tokens repeat after a restore.
+    RevisionsCounted,
+    /// A write is accepted although its lock was lost.
+    FenceUnchecked,
+    /// A schedule stays at the occurrence that has just fired.
+    ScheduleNotAdvanced,
 }
 
 impl Mutant {

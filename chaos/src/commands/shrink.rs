@@ -53,8 +53,9 @@ impl<'a> Shrink<'a> {
         debug_assert_eq!(least, self.plan.faults);
         while self.plan.load_ms > 1_000 && self.takes(|plan| plan.load_ms /= 2)? {}
         let calm = LinkTiming::default();
-        let simpler: [fn(&mut Plan, LinkTiming); 6] = [
+        let simpler: [fn(&mut Plan, LinkTiming); 7] = [
             |plan, calm| plan.link = calm,
+            |plan, _| plan.state = false,
             |plan, _| plan.producers = 1,
             |plan, _| plan.rooms = 1,
             |plan, _| plan.shards = 1,

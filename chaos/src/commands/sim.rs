@@ -78,7 +78,7 @@ pub enum Scenario {
     KeysTaken,
     /// Clients keep running while the cluster is restored from a backup.
     OutliveRestores,
-    /// All nodes lie to a member of a room with letters, in one way after another.
+    /// All nodes lie to a member of a room with letters, and about values and schedules, in one way after another.
     LyingNodes,
     /// All nodes lie to a member of a room with keyrings, whose programs have a disk, a trust file or neither.
     KeyringLies,

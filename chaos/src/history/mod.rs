@@ -12,6 +12,7 @@ pub mod record;
 pub mod registers;
 pub mod removals;
 mod restored;
+pub mod state;
 pub mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,6 +164,8 @@ pub struct History {
     pub jobs: jobs::Jobs,
     /// Events in the encrypted room.
     pub keyrings: keyrings::Keyrings,
+    /// Keys, locks and schedules.
+    pub state: state::State,
     /// Faults that hit. No checker reads them; they explain the rest.
     pub faults: Vec<Hit>,
 }
@@ -351,6 +354,7 @@ pub(crate) mod testing {
             in_order: Default::default(),
             jobs: Default::default(),
             keyrings: Default::default(),
+            state: Default::default(),
             faults: Vec::new(),
         }
     }

@@ -45,7 +45,7 @@ fn follows_most_clocks(log_time: &LogTime) -> Result<(), Violation> {
 
 /// Milliseconds by which log time may be ahead of true time. It never goes back, so everything that most clocks allowed
 /// until then counts.
-fn allowed_ms(log_time: &LogTime, until: u64) -> i64 {
+pub(super) fn allowed_ms(log_time: &LogTime, until: u64) -> i64 {
     let began = log_time.clocks.iter().filter(|(at, _)| *at <= until);
     let most = began.map(|(at, errors)| {
         let mut known = errors.clone();

@@ -20,6 +20,7 @@ pub mod registers;
 pub mod removals;
 pub mod replicas_agree;
 pub mod restored;
+pub mod state;
 pub(crate) mod steady;
 pub mod survivors;
 pub mod total_order;
@@ -47,7 +48,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 22] = [
+pub const ALL: [Check; 27] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -70,6 +71,11 @@ pub const ALL: [Check; 22] = [
     in_order::check,
     jobs::check,
     keyrings::check,
+    state::calls::check,
+    state::watches::check,
+    state::locks::check,
+    state::schedules::check,
+    state::check_secrecy,
 ];
 
 /// Runs every checker, and returns all violations.

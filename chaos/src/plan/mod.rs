@@ -203,12 +203,18 @@ pub struct Plan {
     /// need snapshots; the other runs let them catch up from long logs.
     #[serde(default)]
     pub erasures: bool,
+    /// Clients compete for keys, locks and schedules. They wait until an abandoned lock has expired, so only a quarter
+    /// of the runs with a short load have them.
+    #[serde(default)]
+    pub state: bool,
     /// Faults, in order of time.
     pub faults: Vec<Timed>,
 }
 
 /// Default duration of load and faults, in milliseconds.
 pub const LOAD_MS: u64 = 12_000;
+/// Duration in milliseconds below which a load is a quick check.
+const SHORT_LOAD_MS: u64 = 2_000;
 const KINDS: u64 = 8;
 const POWER_CUT_ALL: u64 = 2;
 
@@ -235,6 +241,7 @@ impl Plan {
             load_ms,
             keyrings: !seed.is_multiple_of(4),
             erasures: seed % 5 < 2,
+            state: load_ms >= SHORT_LOAD_MS || seed.is_multiple_of(4),
             link: link(&mut Random::stream(seed, "plan.net", 0)),
             sync_nanos: sync(&mut Random::stream(seed, "plan.disk", 0)),
             snapshot_log_bytes: [16 << 10, 64 << 10, 1 << 30][random.below(3) as usize],

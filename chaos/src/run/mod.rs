@@ -178,6 +178,8 @@ pub struct Run {
     pub recorder: Recorder,
     pub(crate) handle: Handle,
     seed: u64,
+    /// The plan has clients of keys, locks and schedules.
+    has_state: bool,
     load: Load,
     identity: Identity,
     pub(crate) fired: Arc<Mutex<BTreeMap<&'static str, u64>>>,
@@ -199,7 +201,19 @@ impl Run {
             stop: Arc::new(AtomicBool::new(false)),
         };
         let (fired, clients, backup) = (Arc::default(), Arc::default(), Arc::default());
-        Self { cluster, recorder, handle: Handle::current(), seed: plan.seed, load, identity, fired, clients, backup }
+        let handle = Handle::current();
+        Self {
+            cluster,
+            recorder,
+            handle,
+            seed: plan.seed,
+            has_state: plan.state,
+            load,
+            identity,
+            fired,
+            clients,
+            backup,
+        }
     }
 
     /// Number of faults that hit so far, by kind.
@@ -228,7 +242,7 @@ impl Run {
 
     async fn all(&self, plan: &Plan) -> Result<(), Violation> {
         let rooms = self.set_up(plan).await?;
-        let ended = self.through(plan, &rooms).await;
+        let ended = Box::pin(self.through(plan, &rooms)).await;
         if ended.is_err() {
             self.note_floors(&rooms);
         }
@@ -249,6 +263,7 @@ impl Run {
         self.start_erasures(plan).await;
         self.start_in_order(plan).await;
         self.start_jobs(plan).await;
+        let mut state = if plan.state { Some(Box::pin(self.start_state(plan.seed)).await?) } else { None };
         let readers = self.start_readers(plan);
         let producers = self.start_producers(plan, rooms).await;
         let sampler = self.handle.spawn_in(Domain::HARNESS, self.clone().sample());
@@ -269,6 +284,7 @@ impl Run {
             }
         }
         let encrypted = OptionFuture::from(encrypted.map(|running| running.finish())).await.transpose()?;
+        OptionFuture::from(state.as_mut().map(|running| running.finish())).await.transpose()?;
         self.handle.note("all answered");
         self.converge().await?;
         self.check_steady(rooms[0], healed).await?;
@@ -286,6 +302,9 @@ impl Run {
         self.scan_in_order();
         if let Some(encrypted) = encrypted {
             Box::pin(encrypted.read_all()).await?;
+        }
+        if let Some(state) = state {
+            Box::pin(state.read_all(self)).await?;
         }
         self.scan(rooms).await?;
         self.scan_files().await?;

@@ -1,10 +1,12 @@
 //! The end of a run with a backup: new nodes continue from it, and must have everything that was answered before.
 //! Then that cluster is restored in its turn, under clients that keep running.
 
+use unibus_client::state::StateError;
 use unibus_proto::id::{NodeId, RoomId};
 
 use super::cluster::client_address;
 use super::{Load, READY, Run, liveness, locked};
+use crate::clients::state::restores::Survivor;
 use crate::clients::survivors::Survivors;
 use crate::history::Outcome;
 use crate::history::record::Recorder;
@@ -28,7 +30,7 @@ impl Run {
             ..self.load.clone()
         };
         let run = Self { cluster, recorder, load, ..self.clone() };
-        let mut ended = run.go_on(rooms).await;
+        let mut ended = Box::pin(run.go_on(rooms, &self.recorder, saved.began)).await;
         if ended.is_ok() {
             ended = Box::pin(run.outlive_restores(&self.recorder)).await;
         }
@@ -49,10 +51,18 @@ impl Run {
 
         let dir = tempfile::tempdir().map_err(|error| liveness(format!("a directory: {error}")))?;
         let mut survivors = Box::pin(Survivors::begin(run.client().await, dir.path(), random)).await.map_err(failed)?;
+        let stuck = |error: StateError| failed(error.into());
+        let mut holder = None;
+        if self.has_state {
+            holder = Some(Box::pin(Survivor::begin(&run.client().await)).await.map_err(stuck)?);
+        }
         let saved = survivors.back_up().await.map_err(failed)?;
         let mut cluster = self.cluster.clone();
         for _ in 0..restores {
             Box::pin(survivors.get_ahead()).await.map_err(failed)?;
+            if let Some(holder) = &mut holder {
+                Box::pin(holder.get_ahead()).await.map_err(stuck)?;
+            }
             cluster.ids().into_iter().for_each(|id| cluster.kill(id, false));
             cluster = cluster.successor(&saved).await.map_err(liveness)?;
             self.handle.note("new nodes continue from a backup, and the clients go on");
@@ -61,13 +71,23 @@ impl Run {
             let survived = Box::pin(survivors.go_on()).await;
             cluster.exits().into_iter().for_each(|exit| self.cluster.blame(exit));
             recorder.history().survivors.push(survived.map_err(failed)?);
+            if let Some(holder) = &mut holder {
+                let restore = Box::pin(holder.go_on()).await.map_err(stuck)?;
+                recorder.history().state.restores.push(restore);
+            }
             *locked(&self.fired).entry("restore-outlived").or_default() += 1;
+        }
+
+        if let Some(holder) = holder {
+            let token = Box::pin(holder.lock_again(&cluster)).await.map_err(stuck)?;
+            recorder.history().state.restores.last_mut().expect("there was a restore").revisions.push(token);
         }
         Ok(())
     }
 
-    /// Starts the new nodes, uses them, and reads what they have.
-    async fn go_on(&self, rooms: &[RoomId]) -> Result<(), Violation> {
+    /// Starts the new nodes, uses them, and reads what they have. The backup began at `began` in the `original`
+    /// history.
+    async fn go_on(&self, rooms: &[RoomId], original: &Recorder, began: u64) -> Result<(), Violation> {
         self.cluster.ids().into_iter().for_each(|id| self.cluster.start(id));
         self.cluster.wait_ready(READY).await.map_err(liveness)?;
         for room in rooms {
@@ -75,6 +95,10 @@ impl Run {
             if !matches!(outcome, Outcome::Acked { .. }) {
                 return Err(liveness(format!("a message to room {room}: {outcome:?}")));
             }
+        }
+        if self.has_state {
+            let read = Box::pin(self.read_restored_state(self.seed, original, began)).await;
+            read.map_err(|error| liveness(format!("the rooms with state: {error}")))?;
         }
         self.look_at_registers().await?;
         self.take_keys().await?;

@@ -17,7 +17,9 @@ use unibus_proto::v1::{
     RestoreNotice, Room, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
 };
 
+use super::keyring_lies::Failure;
 use super::scene::with_letters;
+use super::state_lies;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
@@ -27,7 +29,7 @@ use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a node's lies are detected";
 
-/// Plays all lies, one after another.
+/// Plays all lies, one after another, and then those about values and schedules.
 pub fn lying_nodes(seed: u64, trace: Option<&Path>) -> Report {
     let plan = Plan { nodes: 3, rooms: 1, faults: Vec::new(), ..Plan::of_seed(seed) };
     scripted(&plan, trace, script)
@@ -42,6 +44,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     scene.about_work().await.map_err(|error| broken(format!("working without a lie: {error}")))??;
     scene.about_the_roster().await?;
     scene.about_removal().await.map_err(|error| broken(format!("removing without a lie: {error}")))??;
+    Box::pin(state_lies::play(run, dir.path())).await.map_err(|Failure(what)| broken(what))?;
     run.publish(rooms[0], "after").await;
     run.converge().await?;
     run.scan(&rooms).await

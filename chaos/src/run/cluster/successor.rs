@@ -71,6 +71,7 @@ impl Cluster {
         let snapshots = read.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
         let config = StoreConfig { groups: planned.groups(), ..store.clone() };
         let backup_ms = saved.record.source.as_ref().map_or(0, |source| source.time_ms);
-        restore::fill(planned, places, &config, snapshots, backup_ms, |notice| Some(authority_signature(notice))).await
+        let lost = restore::Lost { backup_ms, revisions_from: 0 };
+        restore::fill(planned, places, &config, snapshots, lost, |notice| Some(authority_signature(notice))).await
     }
 }

@@ -15,7 +15,7 @@ fn derive(input: &[u8], info: &[&[u8]]) -> [u8; 32] {
     output
 }
 
-/// The secret and the sealing key of each keyring in a room where only `writer` publishes, with their names. Fails if a
+/// The secret and the keys of each keyring in a room where only `writer` publishes, with their names. Fails if a
 /// secret does not match its keyring's check, since a search for it would prove nothing.
 pub(super) async fn secrets(writer: &Client, subject: &str) -> Result<Vec<(String, Vec<u8>)>, String> {
     let room = Some(RoomRef { room: Some(room_ref::Room::Subject(subject.into())) });
@@ -30,6 +30,7 @@ pub(super) async fn secrets(writer: &Client, subject: &str) -> Result<Vec<(Strin
         }
         secrets.push(("the secret of a keyring".into(), secret.to_vec()));
         secrets.push(("the sealing key of a keyring".into(), derive(&secret, &[b"seal"]).to_vec()));
+        secrets.push(("the entry key of a keyring".into(), derive(&secret, &[b"state"]).to_vec()));
     }
     if secrets.is_empty() {
         return Err(format!("{subject} has no keyring"));

@@ -1,13 +1,16 @@
 //! Members talk in a room with letters and in one with keyrings while one node after another is killed. Then the nodes'
-//! raw disks, logs, process memory and a backup are searched for the messages, the members' private keys and the secrets
-//! of the keyrings (P7, I12). Messages to a plaintext room must be found: otherwise the search proves nothing.
+//! raw disks, logs, process memory and a backup are searched for the messages, the values of a key, a lock and a
+//! schedule, the members' private keys and the secrets of the keyrings (P7, I12). Messages to a plaintext room must be
+//! found: otherwise the search proves nothing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use unibus_client::e2e::Sealer;
 use unibus_client::proto::files::Identity;
+use unibus_client::state::{RoomState, StateError, When};
 use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions, TokioPlatform};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -133,6 +136,8 @@ async fn play(config: &CanaryConfig, stage: &mut Stage, report: &mut CanaryRepor
     if report.read != expected {
         report.broken(format!("a member reads {} of {expected} messages", report.read));
     }
+    Box::pin(alice.stores(&sealed)).await.map_err(|error| format!("store values: {error}"))?;
+
     let mut secrets = vec![("the words of the plaintext room".to_owned(), plain.into_bytes())];
     secrets.push(("the words of the encrypted rooms".to_owned(), sealed.into_bytes()));
     secrets.extend(keyrings::secrets(&alice.client, KEYRINGS).await?);
@@ -204,6 +209,15 @@ impl Member {
         let client = stage.floor.client_of(&identity, None).await?;
         let sealer = Sealer::new(client.clone(), keys.path());
         Ok(Self { identity, secrets, client, sealer })
+    }
+
+    /// Stores a word in the room with keyrings: in a key, in a lock, and in a schedule that fires at once.
+    async fn stores(&self, word: &str) -> Result<(), StateError> {
+        let state = RoomState::open(self.sealer.fork(), &KEYRINGS.parse().expect("a subject")).await?;
+        let value = word.repeat(REPEATED);
+        state.schedule("canary", When::after(Duration::ZERO), value.clone()).await?;
+        state.put("canary", value.clone()).await?;
+        state.lock("canary").value(value).await?.release().await
     }
 
     /// Number of messages in an encrypted room that the member can read and that contain `word`.

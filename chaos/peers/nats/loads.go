@@ -1,0 +1,345 @@
+package main
+
+// The loads of `unibusctl bench`, for NATS. Streams have three replicas in files, and publishers use their leader.
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+	"golang.org/x/sync/errgroup"
+)
+
+const (
+	subject     = "bench"
+	steadyRate  = 5000
+	jobs        = 100_000
+	prefetch    = 512
+	unackedMax  = 1024
+	subscribers = 10
+	// Publishers of a fan-out stay at most this many messages ahead of the slowest subscriber.
+	aheadMax = 8192
+	// patience bounds each wait for the servers.
+	patience = time.Minute
+)
+
+// body is random, so that compression gains nothing within it.
+var body = func() []byte {
+	body := make([]byte, bodyBytes)
+	rand.Read(body)
+	return body
+}()
+
+// natsLoad is one turn of NATS.
+type natsLoad struct {
+	ctx     context.Context
+	servers natsServers
+	turn    time.Duration
+
+	connections []*nats.Conn
+	// admin has created the stream, which the server at leader leads.
+	admin  jetstream.JetStream
+	leader int
+}
+
+func (l *natsLoad) close() {
+	if l.admin != nil {
+		l.admin.DeleteStream(l.ctx, subject)
+	}
+	for _, connection := range l.connections {
+		connection.Close()
+	}
+}
+
+// await repeats a step until it succeeds.
+func (l *natsLoad) await(pause time.Duration, step func() error) error {
+	for deadline := time.Now().Add(patience); ; time.Sleep(pause) {
+		if err := step(); err == nil || time.Now().After(deadline) || l.ctx.Err() != nil {
+			return err
+		}
+	}
+}
+
+// connect connects to the server that comes offset places after the stream's leader.
+func (l *natsLoad) connect(offset int) (jetstream.JetStream, error) {
+	var connection *nats.Conn
+	err := l.await(200*time.Millisecond, func() (err error) {
+		connection, err = nats.Connect(l.servers[(l.leader+offset)%nodeCount])
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	l.connections = append(l.connections, connection)
+	return jetstream.New(connection)
+}
+
+// createStream creates the stream, and returns a connection to its leader.
+func (l *natsLoad) createStream(retention jetstream.RetentionPolicy) (js jetstream.JetStream, err error) {
+	if l.admin, err = l.connect(0); err != nil {
+		return nil, err
+	}
+	err = l.await(200*time.Millisecond, func() error {
+		config := jetstream.StreamConfig{Name: subject, Replicas: nodeCount, Retention: retention}
+		stream, err := l.admin.CreateStream(l.ctx, config)
+		if err != nil {
+			return err
+		}
+		_, err = fmt.Sscanf(stream.CachedInfo().Cluster.Leader, "n%d", &l.leader)
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("create a stream: %w", err)
+	}
+	l.leader--
+	return l.connect(0)
+}
+
+// follow calls receive for each message that is stored from now on, through the server at offset.
+func (l *natsLoad) follow(offset int, receive jetstream.MessageHandler) error {
+	js, err := l.connect(offset)
+	if err != nil {
+		return err
+	}
+	config := jetstream.OrderedConsumerConfig{DeliverPolicy: jetstream.DeliverNewPolicy}
+	consumer, err := js.OrderedConsumer(l.ctx, subject, config)
+	if err == nil {
+		_, err = consumer.Consume(receive)
+	}
+	return err
+}
+
+// flood keeps inFlight messages of each publisher in flight while more returns true, and counts the acknowledgements.
+func (l *natsLoad) flood(js jetstream.JetStream, publishers, inFlight int, more func() bool, acked *atomic.Int64) error {
+	group, ctx := errgroup.WithContext(l.ctx)
+	for range publishers {
+		group.Go(func() error {
+			var waiting []jetstream.PubAckFuture
+			for {
+				for len(waiting) < inFlight && more() {
+					future, err := js.PublishAsync(subject, body)
+					if err != nil {
+						return err
+					}
+					waiting = append(waiting, future)
+				}
+				if len(waiting) == 0 {
+					return nil
+				}
+				select {
+				case <-waiting[0].Ok():
+				case err := <-waiting[0].Err():
+					return err
+				case <-ctx.Done():
+					return ctx.Err()
+				}
+				waiting = waiting[1:]
+				acked.Add(1)
+			}
+		})
+	}
+	return group.Wait()
+}
+
+// rate runs a load for the warm-up and the turn, and returns the growth of a count per second of the turn.
+func (l *natsLoad) rate(load func(isRunning func() bool) error, count func() int64) (float64, error) {
+	var isOver atomic.Bool
+	measured := make(chan float64, 1)
+	go func() {
+		time.Sleep(warmup)
+		begun, before := time.Now(), count()
+		time.Sleep(l.turn)
+		measured <- float64(count()-before) / time.Since(begun).Seconds()
+		isOver.Store(true)
+	}()
+	err := load(func() bool { return !isOver.Load() })
+	return <-measured, err
+}
+
+// medianMs repeats a call for the warm-up and the turn, and returns its median duration in the turn.
+func (l *natsLoad) medianMs(call func() error) (float64, error) {
+	var took []float64
+	for begun := time.Now(); time.Since(begun) < warmup+l.turn; {
+		sent := time.Now()
+		if err := call(); err != nil {
+			return 0, err
+		}
+		if sent.Sub(begun) > warmup {
+			took = append(took, time.Since(sent).Seconds()*1000)
+		}
+	}
+	if len(took) == 0 {
+		return 0, errors.New("no call has begun during the turn")
+	}
+	return median(took), nil
+}
+
+func (l *natsLoad) publish() (float64, error) {
+	js, err := l.createStream(jetstream.LimitsPolicy)
+	if err != nil {
+		return 0, err
+	}
+	var acked atomic.Int64
+	return l.rate(func(isRunning func() bool) error { return l.flood(js, 8, 128, isRunning, &acked) }, acked.Load)
+}
+
+func (l *natsLoad) oneAtATime() (float64, error) {
+	js, err := l.createStream(jetstream.LimitsPolicy)
+	if err != nil {
+		return 0, err
+	}
+	return l.medianMs(func() error {
+		_, err := js.Publish(l.ctx, subject, body)
+		return err
+	})
+}
+
+// endToEnd measures the time from when a message was due until a subscriber on another server has it.
+func (l *natsLoad) endToEnd() (float64, error) {
+	js, err := l.createStream(jetstream.LimitsPolicy)
+	if err != nil {
+		return 0, err
+	}
+	total := int(steadyRate * (warmup + l.turn).Seconds())
+	origin := time.Now()
+	latencies := make(chan float64, total)
+	err = l.follow(1, func(message jetstream.Msg) {
+		due := time.Duration(binary.LittleEndian.Uint64(message.Data()))
+		latencies <- (time.Since(origin) - due).Seconds() * 1000
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	first := time.Since(origin)
+	for n := range total {
+		due := first + time.Duration(n)*time.Second/steadyRate
+		sleepPrecisely(due - time.Since(origin))
+		stamped := slices.Clone(body)
+		binary.LittleEndian.PutUint64(stamped, uint64(due))
+		if _, err := js.PublishAsync(subject, stamped); err != nil {
+			return 0, err
+		}
+	}
+	var took []float64
+	for len(took) < total {
+		select {
+		case latency := <-latencies:
+			took = append(took, latency)
+		case <-time.After(patience):
+			return 0, fmt.Errorf("%d of %d messages have arrived", len(took), total)
+		}
+	}
+	return median(took[int(steadyRate*warmup.Seconds()):]), nil
+}
+
+// sleepPrecisely sleeps in the kernel, as `unibusctl bench` does. Go's timers may be a millisecond late, which would
+// count as latency.
+func sleepPrecisely(duration time.Duration) {
+	if duration > 0 {
+		length := syscall.NsecToTimespec(duration.Nanoseconds())
+		for syscall.Nanosleep(&length, &length) == syscall.EINTR {
+		}
+	}
+}
+
+// work fills a work queue, and times one worker until the servers have recorded all of its acknowledgements.
+func (l *natsLoad) work() (float64, error) {
+	js, err := l.createStream(jetstream.WorkQueuePolicy)
+	if err != nil {
+		return 0, err
+	}
+	config := jetstream.ConsumerConfig{Durable: "worker", MaxAckPending: unackedMax}
+	consumer, err := js.CreateConsumer(l.ctx, subject, config)
+	if err != nil {
+		return 0, err
+	}
+	var sent, handled atomic.Int64
+	if err := l.flood(js, 8, 256, func() bool { return sent.Add(1) <= jobs }, new(atomic.Int64)); err != nil {
+		return 0, err
+	}
+
+	begun := time.Now()
+	handle := func(job jetstream.Msg) {
+		job.Ack()
+		handled.Add(1)
+	}
+	if _, err := consumer.Consume(handle, jetstream.PullMaxMessages(prefetch)); err != nil {
+		return 0, err
+	}
+	// A slow system would take minutes for all jobs, so its rate is that of the first ones.
+	for handled.Load() < jobs && time.Since(begun) < 2*l.turn {
+		time.Sleep(5 * time.Millisecond)
+	}
+	done := uint64(min(handled.Load(), jobs))
+	err = l.await(5*time.Millisecond, func() error {
+		info, err := consumer.Info(l.ctx)
+		if err == nil && info.AckFloor.Stream < done {
+			return fmt.Errorf("%d of %d jobs are acknowledged", info.AckFloor.Stream, done)
+		}
+		return err
+	})
+	return float64(done) / time.Since(begun).Seconds(), err
+}
+
+// request uses core NATS, which stores nothing, with the service and the requester on one server.
+func (l *natsLoad) request() (float64, error) {
+	service, serviceErr := l.connect(0)
+	requester, requesterErr := l.connect(0)
+	if err := errors.Join(serviceErr, requesterErr); err != nil {
+		return 0, err
+	}
+	_, err := service.Conn().QueueSubscribe(subject, "echo", func(request *nats.Msg) { request.Respond(request.Data) })
+	if err := errors.Join(err, service.Conn().Flush()); err != nil {
+		return 0, err
+	}
+	return l.medianMs(func() error {
+		reply, err := requester.Conn().Request(subject, body, patience)
+		if err == nil && !bytes.Equal(reply.Data, body) {
+			return errors.New("a reply differs from its request")
+		}
+		return err
+	})
+}
+
+// fanOut counts the deliveries to subscribers that are spread over the servers.
+func (l *natsLoad) fanOut() (float64, error) {
+	js, err := l.createStream(jetstream.LimitsPolicy)
+	if err != nil {
+		return 0, err
+	}
+	var received [subscribers]atomic.Int64
+	for n := range subscribers {
+		if err := l.follow(n, func(jetstream.Msg) { received[n].Add(1) }); err != nil {
+			return 0, err
+		}
+	}
+	deliveries := func() (sum int64) {
+		for n := range subscribers {
+			sum += received[n].Load()
+		}
+		return sum
+	}
+
+	var acked atomic.Int64
+	return l.rate(func(isRunning func() bool) error {
+		more := func() bool {
+			for n := range subscribers {
+				for isRunning() && acked.Load() > received[n].Load()+aheadMax {
+					time.Sleep(time.Millisecond)
+				}
+			}
+			return isRunning()
+		}
+		return l.flood(js, 4, 256, more, &acked)
+	}, deliveries)
+}

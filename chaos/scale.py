@@ -1,0 +1,180 @@
+#!/usr/bin/env python3
+"""Measures what many rooms and many subscribers cost a node, each beside a tenth of that number.
+
+It uses three nodes of `unibus-node dev` from $BIN or target/release, and needs a quiet machine for about 25 minutes.
+The exit code is 1 if a cost grows faster than the work.
+"""
+
+import argparse
+import json
+import os
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parent.parent / "target/release"))
+GROWTH = 10
+# `bench latency` creates a room for each measurement, and a cluster has at most a million.
+SPARE_ROOMS = 100
+# A node limits the connections of each user.
+SUBSCRIBERS_PER_USER = 1000
+# Seconds in which a node writes out what a load has left in memory.
+SETTLE_SECONDS = 10
+# Ten times the work may cost ten times as much, and this much more for the machine's noise.
+NOISE = 1.2
+# Publishing in another room has no more work to do at all.
+LATENCY_GROWTH_MAX = 2.0
+
+Figures = dict[str, float]
+
+
+class Cluster:
+    """Three nodes in a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._environment = {"HOME": str(folder), "PATH": os.environ["PATH"]}
+        self._dev = self._start()
+
+    def _start(self) -> "subprocess.Popen[str]":
+        command = [str(BIN / "unibus-node"), "dev", "--dir", str(self._folder / "dev")]
+        said = self._folder / "said"
+        with said.open("w") as errors:
+            dev = subprocess.Popen(command, env=self._environment, stdout=subprocess.PIPE, stderr=errors, text=True)
+        if not dev.stdout or "ready after" not in dev.stdout.readline():
+            sys.exit(f"start three nodes: {said.read_text()}")
+        return dev
+
+    def stop(self) -> None:
+        self._dev.send_signal(signal.SIGINT)
+        self._dev.communicate()
+
+    def restart_seconds(self) -> float:
+        """Stops all nodes, and returns the time from their start until they are ready."""
+        self.stop()
+        begun = time.monotonic()
+        self._dev = self._start()
+        return time.monotonic() - begun
+
+    def start_ctl(self, line: str, service: str = "") -> "subprocess.Popen[str]":
+        """Starts `unibusctl` as the admin, or as a service."""
+        command = [str(BIN / "unibusctl"), *line.split(), "--json"]
+        environment = self._environment | ({"UNIBUS_CREDENTIALS_FILE": f"{service}.credentials"} if service else {})
+        return subprocess.Popen(command, cwd=self._folder, env=environment, stdout=subprocess.PIPE, text=True)
+
+    def ctl(self, line: str) -> Any:
+        return report_of(self.start_ctl(line))
+
+    def subscriptions(self) -> int:
+        return sum(node["subscriptions"] for node in self.ctl("status")["nodes"])
+
+    def memory_mib(self) -> float:
+        """The resident memory of the node that uses most."""
+        pids = [int(file.read_text()) for file in self._folder.glob("dev/n*/pid")]
+        tables = [Path(f"/proc/{pid}/status").read_text() for pid in pids]
+        return max(int(re.findall(r"VmRSS:\s+(\d+)", table)[0]) for table in tables) / 1024
+
+    def disk_mib(self) -> float:
+        """The space that the first node takes."""
+        return int(subprocess.check_output(["du", "-sm", self._folder / "dev/n1"]).split()[0])
+
+    def latency_ms(self) -> float:
+        """The median time of a publish in a new room, at 200 messages a second."""
+        runs = [self.ctl("bench latency --rate 200 --for 2s")["latency_us"]["p50"] for _ in range(3)]
+        return float(statistics.median(runs)) / 1000
+
+
+def report_of(ctl: "subprocess.Popen[str]") -> Any:
+    output, _ = ctl.communicate()
+    if ctl.returncode:
+        sys.exit(f"{ctl.args!r}: exit code {ctl.returncode}")
+    return json.loads(output)
+
+
+@contextmanager
+def new_cluster() -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory(prefix="unibus-scale-") as folder:
+        cluster = Cluster(Path(folder))
+        try:
+            yield cluster
+        finally:
+            cluster.stop()
+
+
+def with_rooms(cluster: Cluster, count: int) -> Figures:
+    created = cluster.ctl(f"bench rooms --rooms {max(count - SPARE_ROOMS, 1)} --parallel 512")
+    time.sleep(SETTLE_SECONDS)
+    return {
+        "creation, s": created["duration_ms"] / 1000,
+        "memory, MiB": cluster.memory_mib(),
+        "disk, MiB": cluster.disk_mib(),
+        "publish latency, ms": cluster.latency_ms(),
+        "start, s": cluster.restart_seconds(),
+        "memory after the start, MiB": cluster.memory_mib(),
+    }
+
+
+def with_subscribers(cluster: Cluster, count: int) -> Figures:
+    """The subscribers are spread over the nodes, and all get one message a second."""
+    shares = {f"reader{at}": min(count - at, SUBSCRIBERS_PER_USER) for at in range(0, count, SUBSCRIBERS_PER_USER)}
+    for service in shares:
+        cluster.ctl(f"room create {service} --plaintext")
+        cluster.ctl(f"service new {service} --room {service}")
+
+    begun = time.monotonic()
+    load = "bench fanout --publishers 1 --rate 1 --size 1024 --for 25s --subscribers"
+    readers = [cluster.start_ctl(f"{load} {share} --room {service}", service) for service, share in shares.items()]
+    while all(reader.poll() is None for reader in readers) and cluster.subscriptions() < count:
+        time.sleep(0.2)
+    figures = {
+        "subscribing, s": time.monotonic() - begun,
+        "publish latency, ms": cluster.latency_ms(),
+        "memory, MiB": cluster.memory_mib(),
+    }
+    if any(reader.poll() == 0 for reader in readers):
+        sys.exit("some subscribers have ended before the measurement did; use a quieter machine")
+    for reader in readers:
+        report_of(reader)
+    return figures
+
+
+def compare(name: str, count: int, measure: Callable[[Cluster, int], Figures]) -> bool:
+    """Prints the figures for a tenth of `count` and for all of it. Returns whether none grows too fast."""
+    found = []
+    for size in [count // GROWTH, count]:
+        with new_cluster() as cluster:
+            found.append(measure(cluster, size))
+
+    print(f"{name:<30}{count // GROWTH:>10,}{count:>11,}{'growth':>8}")
+    holds = True
+    for figure, few in found[0].items():
+        many = found[1][figure]
+        limit = LATENCY_GROWTH_MAX if "latency" in figure else GROWTH * NOISE
+        verdict = "" if many <= limit * few else f"  MISSED: at most {limit:g}"
+        print(f"  {figure:<28}{few:>10.2f}{many:>11.2f}{many / few:>8.1f}{verdict}", flush=True)
+        holds &= not verdict
+    return holds
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rooms", type=int, default=1_000_000, help="0 skips them [%(default)s]")
+    parser.add_argument("--subscribers", type=int, default=10_000, help="0 skips them [%(default)s]")
+    arguments = parser.parse_args()
+    parts = [("subscribers", arguments.subscribers, with_subscribers), ("rooms", arguments.rooms, with_rooms)]
+    if any(count < 0 or 0 < count < GROWTH for _, count, _ in parts):
+        parser.error(f"expected 0, or numbers of at least {GROWTH}")
+    results = [compare(name, count, measure) for name, count, measure in parts if count]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
