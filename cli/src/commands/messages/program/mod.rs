@@ -151,14 +151,15 @@ fn watchdog_command() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Starts a watchdog, which starts the program. Returns the watchdog, the channel to it, and the id of the program.
+/// Starts a watchdog, which starts the program. Returns the watchdog, the channel to it, and the id of the program if
+/// the watchdog has lived to tell it.
 async fn launch(
     mut command: Command,
     streams: &Streams,
     start: &Order,
 ) -> Result<(Child, Channel, Option<Pid>), NotStarted> {
     let (mut channel, far_end) = Channel::open(streams)?;
-    let watchdog = command.stdin(far_end).spawn()?;
+    let mut watchdog = command.stdin(far_end).spawn()?;
     // The command holds the far end, which would keep the channel open after the watchdog's death.
     drop(command);
 
@@ -167,6 +168,8 @@ async fn launch(
     match channel.receive().await {
         Some(Report::Started { pid }) => Ok((watchdog, channel, Pid::from_raw(pid))),
         Some(Report::NotStarted { reason }) => Err(NotStarted::Program(reason)),
+        // The program may run already, so the caller must clean up as after any other death of a watchdog.
+        None if watchdog.wait().await?.signal().is_some() => Ok((watchdog, channel, None)),
         _ => Err(io::Error::other("its watchdog process has ended early").into()),
     }
 }
