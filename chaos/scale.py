@@ -43,6 +43,7 @@ class Cluster:
         self._folder = folder
         self._environment = {"HOME": str(folder), "PATH": os.environ["PATH"]}
         self._dev = self._start()
+        self._clients: list[subprocess.Popen[str]] = []
 
     def _start(self) -> "subprocess.Popen[str]":
         command = [str(BIN / "unibus-node"), "dev", "--dir", str(self._folder / "dev")]
@@ -54,6 +55,10 @@ class Cluster:
         return dev
 
     def stop(self) -> None:
+        """Stops the nodes, and the clients that a failure has left running."""
+        for client in self._clients:
+            client.kill()
+            client.wait()
         self._dev.send_signal(signal.SIGINT)
         self._dev.communicate()
 
@@ -68,7 +73,9 @@ class Cluster:
         """Starts `unibusctl` as the admin, or as a service."""
         command = [str(BIN / "unibusctl"), *line.split(), "--json"]
         environment = self._environment | ({"UNIBUS_CREDENTIALS_FILE": f"{service}.credentials"} if service else {})
-        return subprocess.Popen(command, cwd=self._folder, env=environment, stdout=subprocess.PIPE, text=True)
+        client = subprocess.Popen(command, cwd=self._folder, env=environment, stdout=subprocess.PIPE, text=True)
+        self._clients.append(client)
+        return client
 
     def ctl(self, line: str) -> Any:
         return report_of(self.start_ctl(line))

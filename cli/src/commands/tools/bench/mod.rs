@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use jiff::Timestamp;
 use tokio::task::JoinHandle;
 use unibus_client::{Client, RoomSettings};
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -32,7 +33,6 @@ use crate::exit::{Failure, Result};
 use crate::output::{Output, thousands};
 use crate::session::{During, Session};
 use crate::stop::interrupted;
-use crate::time::now_ms;
 use ends::Sender;
 use load::Plan;
 use measure::Measured;
@@ -93,7 +93,7 @@ impl Rooms {
 
     /// New rooms. They are also encrypted if the cluster's policy demands it.
     async fn create(client: &Client, mut settings: RoomSettings, is_encrypted: bool, count: u32) -> Result<Self> {
-        let name = format!("bench.{:x}", now_ms());
+        let name = new_name();
         let names = match count {
             1 => vec![name.clone()],
             count => (1..=count).map(|n| format!("{name}.{n}")).collect(),
@@ -188,6 +188,11 @@ async fn drive(
     let was_interrupted = stop.is_finished();
     stop.abort();
     Ok((measured?, was_interrupted))
+}
+
+/// A name for the rooms of a run. It counts nanoseconds, because a script may start several runs in one millisecond.
+fn new_name() -> String {
+    format!("bench.{:x}", Timestamp::now().as_nanosecond())
 }
 
 /// The result of a run, after its report.

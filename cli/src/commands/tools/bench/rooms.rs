@@ -26,7 +26,7 @@ use crate::time::{human, now_ms};
 /// Runs `bench rooms`.
 pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<()> {
     let clients = clients(args.parallel, global, out).await?;
-    let name = format!("bench.{:x}", now_ms());
+    let name = super::new_name();
     let users = {
         let name = name.replace('.', "-");
         many(args.users, &clients, move |client, number| add_user(client, format!("{name}-{number}"))).await?

@@ -57,7 +57,7 @@ fn cpu() -> Duration {
 pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     client.who_am_i().await.during("bench")?;
-    let name = format!("bench.{:x}", now_ms());
+    let name = super::new_name();
     let subject: Subject = name.parse().expect("words and hexadecimal digits are a subject");
     let policy = RoomPolicy { encrypt: true, ..bench_policy() };
     client.create_room(&subject, policy).await.during(format!("bench, create room {subject}"))?;
