@@ -44,8 +44,9 @@ pub enum BackupCommand {
 
 /// Backs up the running cluster to a folder or a pipe
 ///
-/// The backup holds everything that was acknowledged before the command started: messages, rooms, members, users,
-/// grants and consumers. Encrypted rooms stay encrypted; anyone with the folder can read the plaintext rooms.
+/// The backup holds everything that was acknowledged before the command started: messages, files, keys, schedules,
+/// rooms, members, users, grants and consumers. Encrypted rooms stay encrypted; anyone with the folder can read the
+/// plaintext rooms.
 ///
 /// Backups are incremental: files that are already in the folder are verified instead of downloaded. If the command is
 /// interrupted, run it again to continue. If you give `-` as the folder, the backup is written to standard output as a

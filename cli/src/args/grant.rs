@@ -11,8 +11,8 @@ use unibus_proto::v1::Right;
 pub enum GrantCommand {
     /// Grants rights on all unencrypted rooms whose names match a filter, including rooms created later
     ///
-    /// Granting a right again changes nothing. A grant gives no access to encrypted rooms: only their members can read
-    /// them.
+    /// Granting a right again changes nothing. Only its members can read an encrypted room, whatever the grants say. A
+    /// `publish` grant lets a user write to one only if the room has the option `--guests`.
     #[command(
         before_help = "Examples:
   unibusctl grant add alice publish,subscribe 'agent.*.in'

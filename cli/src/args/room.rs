@@ -140,7 +140,7 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
     },
-    /// Removes a room with all its messages (room admins only)
+    /// Removes a room with all its messages, keys, locks and schedules (room admins only)
     ///
     /// The room's subscribers and publishers get the error ROOM_CLOSED, and its name becomes available for a new room.
     /// Your device signs the removal, and the nodes keep that signature for 30 days so that members can verify the
