@@ -178,6 +178,13 @@ impl RoomAccess {
         self.publish || self.subscribe || self.manage
     }
 
+    /// True if the user may change keys, locks and schedules. In an encrypted room a grant admits only a guest's
+    /// messages, also to a reader: devices accept state from nobody below the role `member`.
+    pub(crate) fn writes_state(&self, room: &RoomRow) -> bool {
+        let is_member = self.member.as_ref().is_some_and(|member| member.role() >= RoomRole::Member);
+        self.publish && (is_member || room.policy.is_none_or(|policy| !policy.encrypt))
+    }
+
     /// The user's role in the room, or the role closest to what was granted to them.
     pub fn role(&self) -> RoomRole {
         match &self.member {

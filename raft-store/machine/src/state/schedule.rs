@@ -93,7 +93,7 @@ fn obstacle<R: Rows>(
     let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
     if closing::is_closed(room) {
         Some("the room was removed".into())
-    } else if !access.publish || (is_encrypted && access.member.is_none()) {
+    } else if !access.writes_state(room) {
         Some(format!("{user} may no longer publish in the room"))
     } else if revoked.contains(&entry.device_id) {
         Some(format!("the device of {user} that put it was revoked"))

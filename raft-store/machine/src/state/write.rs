@@ -68,8 +68,7 @@ fn open_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(
     require(!closing::is_closed(&room), || closing::room_closed(&room))?;
 
     let subject = &room.subject;
-    let is_guest = access.member.is_none() && room.policy.is_some_and(|policy| policy.encrypt);
-    require(access.publish && !is_guest, || {
+    require(access.writes_state(&room), || {
         let message = format!(
             "{user} may not change the keys, locks and schedules of room {subject}; ask an admin of the room for the role \
              `member`"

@@ -6,7 +6,7 @@ use unibus_machine::Event;
 use unibus_proto::limits::{ROOM_STATE_BYTES_MAX, ROOM_STATE_HISTORY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{LockRenew, Recovery, RoomCreate, StateTick, StateWrite};
+use unibus_proto::log::{AccessChanged, LockRenew, Recovery, RoomCreate, StateTick, StateWrite};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 
@@ -440,6 +440,40 @@ fn an_encrypted_room_takes_values_under_its_current_keyring_with_rising_bases() 
 
     scene.log.add_member(&scene.alice, ROOM, &Person::new("carol"), RoomRole::Reader);
     assert_eq!(scene.refused(sealed(keyring, scene.log.machine.state_position())), "EPOCH_STALE");
+}
+
+#[test]
+fn a_reader_who_may_publish_as_a_guest_changes_no_state_and_fires_no_schedule() {
+    let policy = RoomPolicy { encrypt: true, ..PLAIN };
+    let mut scene = Scene::with_policy(policy);
+    scene.log.answer(Command::AccessChanged(AccessChanged {
+        principal: "@member".into(),
+        version: 1,
+        status: UserStatus::Active.into(),
+        role: UserRole::Member.into(),
+        grants: vec![Grant { filter: ROOM.into(), rights: vec![Right::Publish.into()] }],
+        ..AccessChanged::default()
+    }));
+    scene.log.roster(&scene.alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        event.policy = Some(policy);
+        event.guests = Some(true);
+    });
+    let keyring = scene.keyring(true);
+    let revision = scene.write(sealed(keyring, 0)).revision;
+    let mut hourly = WriteStateRequest { kind: StateKind::Schedule.into(), ..sealed(keyring, revision) };
+    let terms = hourly.content.as_mut().unwrap().terms.as_mut().unwrap();
+    terms.timetable = Some(Timetable { times: Some(Times::EveryMs(HOUR)) });
+    assert_eq!(scene.write(hourly).outcome(), WriteOutcome::Done);
+
+    scene.remove_bob();
+    scene.log.add_member(&scene.alice, ROOM, &scene.bob, RoomRole::Reader);
+
+    assert!(scene.log.machine.room_access(room_id(ROOM), &scene.bob.handle).unwrap().1.publish);
+    assert_eq!(scene.refused(delete(StateKind::Key, "secret")), "FORBIDDEN");
+    assert_eq!(scene.refused(delete(StateKind::Schedule, "secret")), "FORBIDDEN");
+    assert_eq!(scene.tick(HOUR), [""; 0]);
+    assert!(scene.entry(StateKind::Schedule, "secret").unwrap().suspended.contains("may no longer publish"));
 }
 
 #[test]
