@@ -12,8 +12,10 @@ const WAITS: &str = r#"
     gone() { timeout 60 sh -c 'while kill -0 "$0" 2>/dev/null; do sleep 0.05; done' "$@"; }
 "#;
 
+/// Runs a script in a session of its own, as a service manager does.
 fn script(dev: &Dev, script: &str) -> String {
-    dev.ok(&format!("{WAITS}{script}"))
+    dev.file("script", &format!("{WAITS}{script}"));
+    dev.ok("setsid --wait bash script")
 }
 
 fn json(text: &str) -> Value {

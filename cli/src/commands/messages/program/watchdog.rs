@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, test_kill_process_group, wait,
+    Pid, Signal, WaitOptions, kill_process, kill_process_group, setsid, test_kill_process_group, wait,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
@@ -57,8 +57,10 @@ async fn watch() -> io::Result<()> {
         Ok(family) => family,
         Err(error) => return channel.send(&Report::NotStarted { reason: error.to_string() }).await,
     };
-    // From here on, a signal to the process group of `unibusctl` does not reach the watchdog.
-    setpgid(None, None)?;
+    // From here on, a signal to the process group of `unibusctl` does not reach the watchdog. A group of its own would
+    // not do: under a service manager, the program's end would then orphan the group of `unibusctl` anew, and the system
+    // sends SIGHUP to such a group if one of its processes is stopped.
+    setsid()?;
     channel.send(&Report::Started { pid: family.program.as_raw_pid() }).await?;
 
     let mut deadline = None;
