@@ -227,6 +227,21 @@ fn a_dead_message_whose_time_is_over_names_the_way_past_it() {
     assert_eq!(node.ok("consumer dead list jobs.a w"), "");
 }
 
+#[test]
+fn a_dead_file_whose_parts_are_gone_holds_up_no_other_move() {
+    let node = Node::start();
+    node.ok("room create jobs.a --plaintext --retain-messages 4 && u room create failed.a --plaintext");
+    node.ok("consumer put jobs.a w --deliveries-max 1 && echo content >file && u blob put jobs.a file");
+    node.ok("pub jobs.a last");
+    assert_eq!(node.shell("u consume jobs.a w --until-empty -- false").code, Some(3));
+    node.ok("pub jobs.a later && u pub jobs.a latest");
+
+    let said = node.shell("u consumer dead move jobs.a w --to failed.a");
+
+    assert!(said.code == Some(3) && said.err.contains("consumer dead drop jobs.a w 2"), "{said:?}");
+    assert_eq!(node.ok("sub failed.a --from earliest --until-end --raw"), "last");
+}
+
 /// Nodes keep the reasons of the newest 128 dead messages, and the others look the same each time.
 #[test]
 fn a_message_that_dies_again_is_moved_again() {

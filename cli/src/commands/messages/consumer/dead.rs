@@ -132,8 +132,10 @@ pub(super) fn named(client: &Client, subject: &Subject, name: &ConsumerName) -> 
 /// The failure for dead messages that have expired or were erased. They are still dead, and can only be dropped.
 pub(super) fn without_content(named: &str, sequences: &[u64]) -> Failure {
     let sequences = sequences.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
-    Failure::local(format!("found no message at sequence {sequences}: it has expired or was erased"))
-        .remedy(format!("unibusctl consumer dead drop {named} {sequences}"))
+    Failure::local(format!(
+        "found no message at sequence {sequences}: it, or a part of its file, has expired or was erased"
+    ))
+    .remedy(format!("unibusctl consumer dead drop {named} {sequences}"))
 }
 
 /// The rooms whose dead messages are meant; sequences need a single one.

@@ -62,7 +62,11 @@ impl<'a> Mover<'a> {
         for dead in &chosen_messages(&letters, &named, sequences, &step).await? {
             let one = async {
                 let Some(found) = letters.read(dead.sequence).await.during("read it")? else { return Ok(false) };
-                self.copy(found, subject, name, dead).await?;
+                match self.copy(found, subject, name, dead).await {
+                    // The message names a file whose first parts have expired.
+                    Err(failure) if failure.code == ErrorCode::OutOfRange.as_str() => return Ok(false),
+                    copied => copied?,
+                }
                 letters.discard(&[dead.sequence]).await?;
                 Ok::<_, Failure>(true)
             };
