@@ -44,6 +44,7 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
             Err(error) if error.code == ErrorCode::RoomNotFound => {}
             found => break found.during(&step)?,
         }
+        bus.keys().check_new_room(&subject, policy).during(&step)?;
         match bus.client().create_room(&subject, policy).await {
             Err(error) if error.code == ErrorCode::AlreadyExists && attempts < ATTEMPTS_MAX => attempts += 1,
             made => break made.during(&step)?.room,

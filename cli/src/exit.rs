@@ -261,7 +261,7 @@ fn remedy(code: ErrorCode) -> Option<&'static str> {
         ErrorCode::OutOfRange => "unibusctl room info ROOM shows the lowest and the highest sequence",
         ErrorCode::SequenceMismatch => "another change was made at the same time; run the same command again",
         ErrorCode::Corrupt => {
-            "unibusctl status shows which node is affected; that node's log gives the file and the offset"
+            "if a node has damaged data, unibusctl status names it, and its log gives the file and the offset"
         }
         ErrorCode::Invalid
         | ErrorCode::AlreadyExists

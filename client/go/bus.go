@@ -326,6 +326,9 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 	if wanted.Encrypted {
 		e.Keyrings = new(true)
 	}
+	if err := b.keys.CheckNewRoom(subject, e.Policy); err != nil {
+		return nil, err
+	}
 	event, actor, err := b.keys.SignEvent(ctx, e)
 	if err != nil {
 		return nil, err

@@ -450,6 +450,9 @@ func TestTheRulesOfATrustFileHold(t *testing.T) {
 	const head = `{"format": "unibus.trust.v1", `
 	t.Setenv("UNIBUS_TRUST", head+`"encrypted": [{"filter": "team.>", "creators": ["`+strings.Repeat("0", 64)+`"]}]}`)
 	s.refuses(connect(t, s.option()), "does not allow")
+	later := unique("team.r")
+	fails(t, errorOf(connect(t).EnsureRoom(s.ctx, later)), ErrForbidden, "only other users")
+	fails(t, errorOf(connect(t).Room(s.ctx, later)), ErrRoomNotFound, "")
 	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
 	s.refuses(connect(t, s.option()), "requires encryption")
 

@@ -37,6 +37,10 @@ pub struct TrustExportArgs {
     /// user may create them
     #[arg(long, value_name = "USER", requires = "encrypted")]
     pub creator: Vec<Handle>,
+    /// Ignore the pins of the trust file or bundle in use, and believe the nodes instead. Its rules are kept. Use this
+    /// only after an admin has confirmed the change that contradicts the pins, such as a restore
+    #[arg(long)]
+    pub forget_pins: bool,
     /// Write to this file instead of standard output. An existing file is replaced only if it is a trust file
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,

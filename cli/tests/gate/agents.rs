@@ -319,6 +319,31 @@ fn a_task_that_is_put_off_on_its_last_delivery_fails_openly() {
 }
 
 #[test]
+fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("room create team && u room member add team ann && u pub team hello");
+    node.ok("whoami && mkdir new && (cd new && u identity new ann) && u user rekey ann --key new/ann.pub --yes");
+
+    let said = node.shell("u agent new scout");
+
+    assert!(said.code == Some(0) && said.err.contains("ann cannot read agent.scout.out"), "{said:?}");
+    node.ok("--profile scout pub agent.scout.out ready");
+}
+
+#[test]
+fn a_task_is_not_sent_if_the_trust_file_refuses_the_room_for_its_answer() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("agent new scout && u --profile ann trust export --encrypted '>' --creator alice --out ann.trust");
+
+    let said = node.shell("u --profile ann agent ask scout task");
+
+    assert!(said.code == Some(4) && said.err.contains("nothing was created"), "{said:?}");
+    assert_eq!(node.ok("--profile scout sub agent.scout.in --from earliest --until-end --raw"), "");
+}
+
+#[test]
 fn a_new_agent_takes_no_profile_of_another_identity() {
     let node = Node::start();
     let refused = node.shell("u agent new dev");

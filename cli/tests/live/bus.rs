@@ -321,6 +321,28 @@ fn a_trust_file_applies_to_requests_in_a_room_that_was_asked_without_it() {
 }
 
 #[test]
+fn no_room_is_created_that_the_trust_file_would_refuse() {
+    with_bus(async |node, bus| {
+        let encrypted = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+        bus.ensure_room("ops.pinned", encrypted).await.unwrap();
+        let mut trust = bus.keys().export_trust().await.unwrap();
+        trust.require_encryption("team.>".parse().unwrap(), vec![[0; 32]]);
+        bus.remove_room("ops.pinned").await.unwrap();
+        let bob = add_bob(node).await.trusting(trust.clone());
+
+        for (room, why) in [("ops.pinned", "pins an earlier room"), ("team.new", "only other users")] {
+            let refused = bob.ensure_room(room, encrypted).await.unwrap_err();
+            assert!(refused.code == ErrorCode::Forbidden && refused.message.contains(why), "{refused}");
+            assert_eq!(bob.room(room).await.unwrap_err().code, ErrorCode::RoomNotFound);
+        }
+
+        let alice = bus.trusting(trust);
+        assert!(alice.ensure_room("ops.pinned", encrypted).await.unwrap().created);
+        alice.publisher("ops.pinned").await.unwrap().send("again").await.unwrap();
+    });
+}
+
+#[test]
 fn a_service_outlives_a_handler_that_panics_before_it_returns_its_future() {
     with_bus(async |node, bus| {
         node.ok("room create rpc.ping --ephemeral");

@@ -131,6 +131,43 @@ fn an_export_keeps_the_rules_of_the_file_that_it_replaces() {
 }
 
 #[test]
+fn an_export_that_forgets_stale_pins_keeps_the_rules() {
+    let node = Node::start();
+    node.ok("service new other && u trust export --encrypted 'team.>' --out alice.trust");
+    node.ok("room create team.notes && u service new notes --room team.notes");
+    node.ok("room remove team.notes --yes");
+    let as_service =
+        |name: &str, line: &str| node.shell(&format!("export UNIBUS_CREDENTIALS_FILE={name}.credentials; {line}"));
+    for (room, kind) in [("team.notes", ""), ("team.open", "--plaintext")] {
+        let line = format!("u room create {room} {kind} && u room member add {room} notes");
+        assert_eq!(as_service("other", &line).code, Some(0));
+    }
+    assert!(as_service("notes", "u pub team.notes hello").err.contains("trust export --forget-pins --out FILE"));
+
+    assert_eq!(as_service("notes", "u trust export --forget-pins --out notes.trust").code, Some(0));
+
+    assert_eq!(as_service("notes", "UNIBUS_TRUST_FILE=notes.trust u pub team.notes hello").code, Some(0));
+    let said = as_service("notes", "UNIBUS_TRUST_FILE=notes.trust u pub team.open secret");
+    assert!(said.code == Some(1) && said.err.contains("requires encryption"), "{said:?}");
+}
+
+#[test]
+fn explain_names_the_remedy_for_a_member_who_was_added_again() {
+    let node = Node::start();
+    node.ok("room create team.notes && u service new notes --room team.notes");
+    node.ok("user revoke notes --yes && u pub team.notes missed && u user reinstate notes");
+    let sequence = json(&node, "room info team.notes")["head"].clone();
+    node.ok("room member remove team.notes notes --yes && u room member add team.notes notes");
+    let explain = || node.shell(&format!("UNIBUS_CREDENTIALS_FILE=notes.credentials u explain team.notes {sequence}"));
+
+    let said = explain().out;
+    assert!(said.contains("was a member then too") && said.contains("room member share team.notes notes"), "{said}");
+    node.ok("room member share team.notes notes");
+
+    assert_eq!(explain().code, Some(0));
+}
+
+#[test]
 fn a_service_learns_only_of_its_own_rooms() {
     let node = Node::start();
     node.ok("room create team.notes && u room create board.minutes && u pub board.minutes secret");

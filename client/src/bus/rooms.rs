@@ -74,7 +74,8 @@ impl Unibus {
     }
 
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
-    /// the existing room has a different policy, or if the caller may not read it.
+    /// the existing room has a different policy, or if the caller may not read it. It is `FORBIDDEN` if the trust file
+    /// would refuse the new room.
     ///
     /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
     ///
@@ -91,6 +92,7 @@ impl Unibus {
         let subject = subject(room)?;
         let found = match self.client.room(&subject).await {
             Err(error) if error.code == ErrorCode::RoomNotFound => {
+                self.keys().check_new_room(&subject, policy)?;
                 match self.client.create_room(&subject, policy).await {
                     // Another program has created the room meanwhile, or the caller is not a member.
                     Err(taken) if taken.code == ErrorCode::AlreadyExists => {

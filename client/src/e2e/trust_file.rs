@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::RoomPolicy;
 
 use super::roster::{Lineage, Roster};
 use super::trust::{Acquaintance, Devices};
@@ -14,12 +15,14 @@ use crate::{Error, ErrorCode};
 
 const FORMAT: &str = "unibus.trust.v1";
 
-/// The advice of every error that contradicts a trust file.
+/// The advice of an error that contradicts the pins of a trust file.
 pub(super) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
     out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
-    change, move the trust file away and make a new one with: unibusctl trust export. If the pins are part of a \
-    credentials bundle, set UNIBUS_TRUST='{\"format\":\"unibus.trust.v1\"}' for that command, and give the service the \
-    new file as UNIBUS_TRUST_FILE";
+    change, make a new trust file as this user: unibusctl trust export --forget-pins --out FILE. If the pins are part of a \
+    credentials bundle, give the service the new file as UNIBUS_TRUST_FILE";
+/// The advice of an error that breaks a rule of a trust file. A new export would keep the rule.
+const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
+    created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
 
 /// The content of a trust file: encrypted and signed rooms and their members as a device has seen them, and subjects that must be
 /// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
@@ -127,6 +130,10 @@ fn contradiction(object: &str, what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {REMEDY}"))
 }
 
+fn broken_rule(subject: &Subject, what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("{subject}: {what}. {RULE_REMEDY}"))
+}
+
 impl Trust {
     /// Parses the text of a trust file.
     pub fn parse(text: &str) -> Result<Self, Error> {
@@ -188,9 +195,14 @@ impl Trust {
         }
     }
 
+    /// A trust file with the rules of this one, which pins no cluster, room or user.
+    pub fn without_pins(&self) -> Self {
+        Self { rules: self.rules.clone(), ..Self::default() }
+    }
+
     /// A trust file for a cluster, with the rules of this one and no pins.
     pub(super) fn renewed(&self, cluster: ClusterId) -> Self {
-        Self { cluster: Some(cluster), rules: self.rules.clone(), ..Self::default() }
+        Self { cluster: Some(cluster), ..self.without_pins() }
     }
 
     /// Pins a room as its roster shows it.
@@ -247,6 +259,11 @@ impl Trust {
         }
     }
 
+    /// Returns whether a rule covers the subject.
+    pub(super) fn requires_encryption(&self, subject: &Subject) -> bool {
+        self.rules.iter().any(|(filter, _)| filter.matches(subject))
+    }
+
     /// Refuses a room that breaks a rule. `roster` is `None` if nodes call the room plaintext.
     pub(super) fn check_rules(&self, subject: &Subject, id: RoomId, roster: Option<&Roster>) -> Result<(), Error> {
         for (filter, creators) in self.rules.iter().filter(|(filter, _)| filter.matches(subject)) {
@@ -254,15 +271,39 @@ impl Trust {
             let Some(roster) = roster else {
                 let what =
                     format!("a node reports a plaintext room, but the trust file requires encryption under {filter}");
-                return Err(contradiction(subject.as_str(), &what));
+                return Err(broken_rule(subject, &what));
             };
             if !(creators.is_empty() || creators.contains(&Hash(roster.creator())) || self.rooms.contains_key(&id)) {
                 let what =
                     format!("the room was created with a user key that the trust file does not allow under {filter}");
-                return Err(contradiction(subject.as_str(), &what));
+                return Err(broken_rule(subject, &what));
             }
         }
         Ok(())
+    }
+
+    /// Refuses to create a room that this file would then refuse to use. `creator` is the fingerprint of a user key.
+    pub(super) fn check_new_room(&self, subject: &Subject, policy: RoomPolicy, creator: [u8; 32]) -> Result<(), Error> {
+        let creator = Hash(creator);
+        let is_allowed = |creators: &[Hash]| policy.encrypt && (creators.is_empty() || creators.contains(&creator));
+        let succeeds =
+            |pinned: &PinnedRoom| (policy.encrypt || pinned.signed && policy.sign) && pinned.admins.contains(&creator);
+        let broken = self.rules.iter().find(|(filter, creators)| filter.matches(subject) && !is_allowed(creators));
+        let why = match broken {
+            Some((filter, _)) if !policy.encrypt => format!("requires encryption under {}", filter.as_str()),
+            Some((filter, _)) => format!("allows only other users to create rooms under {}", filter.as_str()),
+            None if self.room(subject).is_none_or(succeeds) => return Ok(()),
+            None => {
+                "pins an earlier room of this subject, which only one of its admins may replace, and only with a room \
+                     that is protected as well"
+                    .into()
+            }
+        };
+        let message = format!(
+            "create room {subject}: this program would refuse the room, because its trust file {why}; nothing was \
+             created. Ask an admin to create the room, and to add this user"
+        );
+        Err(Error::new(ErrorCode::Forbidden, message))
     }
 
     /// Refuses a roster that contradicts the pins of its room.

@@ -22,12 +22,16 @@ const STEP: &str = "export the trust file";
 /// Runs a command of `trust`.
 pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result<()> {
     let TrustCommand::Export(args) = command;
-    export(args, Session::open(global, out)?.client, out).await
+    export(args, Session::open(global, out)?, out).await
 }
 
-async fn export(args: &TrustExportArgs, client: Client, out: Output) -> Result<()> {
+async fn export(args: &TrustExportArgs, session: Session, out: Output) -> Result<()> {
+    let client = session.client;
     let replaced = args.out.as_deref().map(replaced_by_export).transpose()?.unwrap_or_default();
-    let sealer = sealer(client.clone())?;
+    let mut sealer = sealer(client.clone())?;
+    if args.forget_pins {
+        sealer = sealer.trusting(session.credentials.trust().without_pins());
+    }
     let mut trust = sealer.export_trust().await.during(STEP)?;
     trust.keep_rules_of(replaced);
     let mut creators = Vec::new();

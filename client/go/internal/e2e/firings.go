@@ -138,7 +138,7 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	author, refusal, err := r.keyrings.openEntry(ctx, e.Room, schedule)
 	if refusal == KeyPending {
 		opened.Unreadable = r.refuse(e, KeyPending)
-		opened.Unreadable.Remedy = shareRemedy(e.Subject)
+		opened.Unreadable.Remedy = "unless the schedule ended before your membership began, " + shareRemedy(e.Subject)
 	}
 	if refusal != "" || err != nil {
 		return refusal, err

@@ -77,6 +77,12 @@ func New(
 	return k, trust.checkCluster(cluster)
 }
 
+// CheckNewRoom fails if the trust file would refuse a room that this user creates with this policy. Such a room would
+// block its subject, because nobody else could remove it.
+func (k *Keys) CheckNewRoom(subject string, policy *v1.RoomPolicy) error {
+	return k.trust.checkNewRoom(subject, policy, hash(k.identity.Device.UserKeyFingerprint))
+}
+
 // SignEvent completes a roster event with this device as its actor, and signs it.
 func (k *Keys) SignEvent(ctx context.Context, e *v1.RosterEvent) (*v1.Signed, *v1.ActorProof, error) {
 	own := k.identity.Device

@@ -8,12 +8,17 @@ import (
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
+	v1 "unibus/v1"
 )
 
 const (
 	trustFormat = "unibus.trust.v1"
 	trustRemedy = "a node lies, or the trust file is out of date, for example after a restore; only if an admin " +
-		"confirms the change, move the trust file away and make a new one with `unibusctl trust export`"
+		"confirms the change, make a new one as this user with `unibusctl trust export --forget-pins --out FILE`, " +
+		"and name it in UNIBUS_TRUST_FILE"
+	// A new export would keep the rule.
+	ruleRemedy = "ask an admin whether the room is genuine; if it is, have it created again as the rule demands, or " +
+		`change the rule under "encrypted" in the trust file`
 )
 
 // Trust is a trust file: what another device has seen, for a program that has no disk to remember it.
@@ -99,10 +104,10 @@ func (t *Trust) checkRoom(subject, id string, r *roster) error {
 		case !names.Matches(rule.Filter, subject):
 		case !isEncrypted:
 			const problem = "%s: a node reports a plaintext room, but the trust file requires encryption under %s"
-			return contradiction(problem, subject, rule.Filter)
+			return fault.Advise(fault.New(fault.Corrupt, problem, subject, rule.Filter), ruleRemedy)
 		case len(rule.Creators) > 0 && !isPinned && !slices.Contains(rule.Creators, r.creator):
 			const problem = "%s: the room was created with a user key that the trust file does not allow under %s"
-			return contradiction(problem, subject, rule.Filter)
+			return fault.Advise(fault.New(fault.Corrupt, problem, subject, rule.Filter), ruleRemedy)
 		}
 	}
 
@@ -117,6 +122,34 @@ func (t *Trust) checkRoom(subject, id string, r *roster) error {
 		const problem = "%s: the trust file pins the %s room %x, but a node reports room %x, which is not such a " +
 			"room that one of its admins has created later"
 		return contradiction(problem, subject, kindOf(pinned.Signed), pinned.ID, id)
+	}
+	return nil
+}
+
+// checkNewRoom refuses to create a room that checkRoom would then refuse.
+func (t *Trust) checkNewRoom(subject string, policy *v1.RoomPolicy, creator hash) error {
+	refuse := func(why string) error {
+		const problem = "create room %s: this program would refuse the room, because its trust file %s"
+		return fault.Advise(fault.New(fault.Forbidden, problem, subject, why), "ask an admin to create the room, and to add this user")
+	}
+	for _, rule := range t.Encrypted {
+		switch {
+		case !names.Matches(rule.Filter, subject):
+		case !policy.Encrypt:
+			return refuse("requires encryption under " + rule.Filter)
+		case len(rule.Creators) > 0 && !slices.Contains(rule.Creators, creator):
+			return refuse("allows only other users to create rooms under " + rule.Filter)
+		}
+	}
+	for _, pinned := range slices.Backward(t.Rooms) {
+		if pinned.Subject != subject {
+			continue
+		}
+		if (policy.Encrypt || pinned.Signed && policy.Sign) && slices.Contains(pinned.Admins, creator) {
+			return nil
+		}
+		return refuse("pins an earlier room of this subject, which only one of its admins may replace, and only " +
+			"with a room that is protected as well")
 	}
 	return nil
 }

@@ -121,9 +121,9 @@ impl<P: Platform> Sealer<P> {
             let (keyrings, readers) = self.give_to_member(&mut state, room, user, earlier_key == Some(true)).await?;
             if readers == 0 && earlier_key.is_some() {
                 let message = format!(
-                    "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, or has a new \
-                     user key. After `user rekey`, verify the new key with `unibusctl device verify`, remove the member, and \
-                     add them again"
+                    "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
+                     user key, or was removed by a change that a restore has lost. In the last two cases, remove the member \
+                     and add them again; after `user rekey`, first verify the new key with `unibusctl device verify`"
                 );
                 return Err(Error::new(ErrorCode::Forbidden, message));
             }

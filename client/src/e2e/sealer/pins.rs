@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Room;
+use unibus_proto::v1::{Room, RoomPolicy};
 
 use super::signed::{self, signed_place};
 use super::{Purpose, Sealer, State, rosters};
@@ -93,6 +94,12 @@ impl<P: Platform> Sealer<P> {
         }
         state.rooms.insert(subject.to_string(), id);
         Ok(())
+    }
+
+    /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a room
+    /// would block its subject, because nobody else could remove it.
+    pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
+        self.shared.trust.check_new_room(subject, policy, sha256(self.client.identity().user_key.as_bytes()))
     }
 
     async fn check_trusted(
@@ -220,7 +227,12 @@ impl<P: Platform> Sealer<P> {
     async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.renewed(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
-        for room in rooms {
+        // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
+        let is_refused = |room: &&Room| {
+            let is_plaintext = room.policy.is_none_or(|policy| !policy.encrypt);
+            is_plaintext && room.subject.parse().is_ok_and(|subject| self.shared.trust.requires_encryption(&subject))
+        };
+        for room in rooms.iter().filter(|room| !is_refused(room)) {
             let Some((id, state)) = self.pinned_room(room).await? else { continue };
             trust.pin_room(id, &state.rosters[&id]);
             for (user, fingerprint) in state.rosters[&id].members() {

@@ -276,22 +276,35 @@ impl<P: Platform> Sealer<P> {
         let Some(Entry::Message(stored)) = stored.and_then(|delivery| delivery.entry) else {
             return Ok("The message is no longer stored".into());
         };
-        if stored.headers.last().is_some_and(|header| header.name == PROOF_HEADER) {
+        let handle = &own.handle;
+        let members = self.client.members(message.room_id).await?;
+        let since = members.iter().find(|member| member.user == handle.as_str()).map_or(0, |it| it.since_sequence);
+        let is_earlier = message.sequence.0 < since;
+        let otherwise = format!(
+            "Otherwise no key will come. To have a consumer give up all its jobs before sequence {since}, including readable \
+             ones, run: unibusctl consumer skip {subject} NAME --before {since}"
+        );
+
+        let is_scheduled = stored.headers.last().is_some_and(|header| header.name == PROOF_HEADER);
+        if is_scheduled && is_earlier {
+            return Ok(format!(
+                "A schedule of {user} published the message before {handle} became a member at sequence {since}. If that \
+                 schedule still exists, ask a member to run: unibusctl kv share {subject}. {otherwise}"
+            ));
+        }
+        if is_scheduled {
             return Ok(format!(
                 "A schedule of {user} has published the message. Either this device has not been given the keys of the room's \
                  state: ask a member to run: unibusctl kv share {subject}. Or the message is not due yet by this machine's \
                  clock: check the clock"
             ));
         }
-        let members = self.client.members(message.room_id).await?;
-        let since = members.iter().find(|member| member.user == own.handle.as_str()).map_or(0, |it| it.since_sequence);
         let has_keyring = SealedBody::decode(stored.body).is_ok_and(|sealed| !sealed.keyring_id.is_empty());
-        if has_keyring && message.sequence.0 < since {
+        if has_keyring && is_earlier {
             return Ok(format!(
-                "The message was published before {} became a member at sequence {since}. If the room shares its history, ask \
-                 a member to run: unibusctl room member share {subject} {0}. Otherwise no key will come. To have a \
-                 consumer give up all its jobs before sequence {since}, run: unibusctl consumer skip {subject} NAME --before {since}",
-                own.handle
+                "The message was published before {handle} became a member at sequence {since}. If the room shares its history, \
+                 or {handle} was a member then too, ask a member to run: unibusctl room member share {subject} {handle} (with \
+                 --earlier-key if {handle} has got a new user key since). {otherwise}"
             ));
         }
         if has_keyring {

@@ -25,6 +25,8 @@ pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: 
     let user = bus.identity().handle.as_str();
     let room = answers::subject(bus, agent.as_str(), user).await?;
     let start = answers::ensure(bus, agent.as_str(), user).await?.head + 1;
+    // A room that this device refuses must be found out before the task is sent.
+    let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step)?;
 
     let thread = random_word();
     let envelope = Envelope { text, thread: Some(thread.clone()), reply_to: Some(room.clone()), files: Vec::new() };
@@ -33,7 +35,6 @@ pub async fn run(bus: &Unibus, agent: &Handle, task: &str, wait: Duration, out: 
     drop(publisher.release().await);
 
     let later = |failure: Failure| failure.partly().remedy(format!("unibusctl sub {room} --from {start}"));
-    let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step).map_err(later)?;
     let answer = tokio::select! {
         answer = answer(&mut messages, agent, &thread, out) => answer.map_err(|failure| later(failure.during(&step)))?,
         () = tokio::time::sleep(wait) => {

@@ -62,7 +62,7 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
             earlier.display()
         ));
     }
-    let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, name, plaintext, &step)).await?;
+    let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, name, plaintext, &step, out)).await?;
 
     let agent = client.as_user(identity);
     let consumer = INBOX.parse().expect("a name");

@@ -8,6 +8,7 @@ use unibus_proto::v1::{Right, Room, RoomPolicy, RoomRole, UserRole, UserStatus};
 
 use crate::envelope::Place;
 use crate::exit::{Failure, Result};
+use crate::output::Output;
 use crate::session::During;
 
 /// Refuses a new plaintext agent whose rooms the cluster's policy forbids, before its user is added.
@@ -33,7 +34,7 @@ pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Res
 
 /// Creates the rooms that an agent lacks, and lets it and other users in. Returns whether its inbox is encrypted: an
 /// inbox that exists stays as it is, and decides on the other rooms.
-pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &str) -> Result<bool> {
+pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &str, out: Output) -> Result<bool> {
     let mut encrypt = !wants_plaintext;
     grant(bus, agent, step).await?;
     for place in Place::ALL {
@@ -46,7 +47,7 @@ pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &st
             add(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
         }
     }
-    share_announcements(bus, agent, step).await?;
+    share_announcements(bus, agent, step, out).await?;
     Ok(encrypt)
 }
 
@@ -95,7 +96,7 @@ async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
 
 /// No grant lets anybody read an encrypted room. So every user becomes a reader of the agent's announcements, and the
 /// agent a reader of those of the caller's other agents.
-async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
+async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str, out: Output) -> Result<()> {
     let own = Place::Out.of_user(agent).map_err(Failure::usage)?;
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
     for subject in rooms.iter().filter(|room| is_managed(room)).filter_map(|room| room.subject.parse::<Subject>().ok())
@@ -108,7 +109,14 @@ async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str) -> Result
         }
         let members = bus.members(subject.as_str()).await.during(step)?;
         for reader in readers.iter().filter(|reader| members.iter().all(|member| member.user != **reader)) {
-            add(bus, &subject, reader, RoomRole::Reader, step).await?;
+            match add(bus, &subject, reader, RoomRole::Reader, step).await {
+                // Nodes refuse the earlier key of a user who has a new one. The agent works without that reader.
+                Err(failure) if failure.code == ErrorCode::Invalid.as_str() && reader != agent.as_str() => out.hint(format!(
+                    "warning: {reader} cannot read {subject}, because this device has not verified that user's new key; \
+                     run `unibusctl device verify DEVICE {reader}`, and then this command again"
+                )),
+                added => added?,
+            }
         }
     }
     Ok(())
