@@ -28,6 +28,8 @@ SPARE_ROOMS = 100
 SUBSCRIBERS_PER_USER = 1000
 # Seconds in which a node writes out what a load has left in memory.
 SETTLE_SECONDS = 10
+# Several of the subscribers' messages, which come once a second.
+CPU_SAMPLE_SECONDS = 4
 # Ten times the work may cost ten times as much, and this much more for the machine's noise.
 NOISE = 1.2
 # Publishing in another room has no more work to do at all.
@@ -83,11 +85,26 @@ class Cluster:
     def subscriptions(self) -> int:
         return sum(node["subscriptions"] for node in self.ctl("status")["nodes"])
 
+    def _of_nodes(self, name: str) -> list[str]:
+        """A file of /proc for each node."""
+        pids = [int(file.read_text()) for file in self._folder.glob("dev/n*/pid")]
+        return [Path(f"/proc/{pid}/{name}").read_text() for pid in pids]
+
     def memory_mib(self) -> float:
         """The resident memory of the node that uses most."""
-        pids = [int(file.read_text()) for file in self._folder.glob("dev/n*/pid")]
-        tables = [Path(f"/proc/{pid}/status").read_text() for pid in pids]
-        return max(int(re.findall(r"VmRSS:\s+(\d+)", table)[0]) for table in tables) / 1024
+        return max(int(re.findall(r"VmRSS:\s+(\d+)", table)[0]) for table in self._of_nodes("status")) / 1024
+
+    def cpu_seconds(self) -> float:
+        """The processor time that all nodes have used since their start."""
+        # The times in user and kernel mode are the 12th and 13th field after the program's name.
+        ticks = sum(int(field) for line in self._of_nodes("stat") for field in line.split(")")[-1].split()[11:13])
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def cores(self) -> float:
+        """The processor cores that all nodes use at present."""
+        before = self.cpu_seconds()
+        time.sleep(CPU_SAMPLE_SECONDS)
+        return (self.cpu_seconds() - before) / CPU_SAMPLE_SECONDS
 
     def disk_mib(self) -> float:
         """The space that the first node takes."""
@@ -121,6 +138,7 @@ def with_rooms(cluster: Cluster, count: int) -> Figures:
     time.sleep(SETTLE_SECONDS)
     return {
         "creation, s": created["duration_ms"] / 1000,
+        "CPU of all nodes for it, s": cluster.cpu_seconds(),
         "memory, MiB": cluster.memory_mib(),
         "disk, MiB": cluster.disk_mib(),
         "publish latency, ms": cluster.latency_ms(),
@@ -137,12 +155,13 @@ def with_subscribers(cluster: Cluster, count: int) -> Figures:
         cluster.ctl(f"service new {service} --room {service}")
 
     begun = time.monotonic()
-    load = "bench fanout --publishers 1 --rate 1 --size 1024 --for 25s --subscribers"
+    load = "bench fanout --publishers 1 --rate 1 --size 1024 --for 30s --subscribers"
     readers = [cluster.start_ctl(f"{load} {share} --room {service}", service) for service, share in shares.items()]
     while all(reader.poll() is None for reader in readers) and cluster.subscriptions() < count:
         time.sleep(0.2)
     figures = {
         "subscribing, s": time.monotonic() - begun,
+        "CPU of all nodes, cores": cluster.cores(),
         "publish latency, ms": cluster.latency_ms(),
         "memory, MiB": cluster.memory_mib(),
     }
