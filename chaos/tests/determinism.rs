@@ -101,6 +101,16 @@ fn leaders_are_spread_clients_go_to_them_and_a_node_that_comes_back_gets_its_own
 }
 
 #[test]
+fn p11_nodes_that_are_far_apart_or_cut_off_keep_serving_and_say_what_is_wrong() {
+    for name in
+        ["long-links", "far-node", "partial-cut", "status-across-cut", "death-or-firewall", "constant-elections"]
+    {
+        let (passed, output) = sweep(&["--seed", "1", "--scenario", name]);
+        assert!(passed, "{name}: {output}");
+    }
+}
+
+#[test]
 #[cfg(not(feature = "mutants"))]
 fn a_planted_bug_needs_a_build_that_has_it() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_unibus-chaos"));

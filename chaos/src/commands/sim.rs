@@ -10,7 +10,7 @@ use unibus_chaos::output::ledger::{self, Amount};
 use unibus_chaos::plan::Plan;
 use unibus_chaos::real::args::parse_seed;
 use unibus_chaos::run::{self, Report};
-use unibus_chaos::scenarios::{self, lies, secrets, set_back, siblings};
+use unibus_chaos::scenarios::{self, distance, lies, secrets, set_back, siblings};
 use unibus_chaos::sim::trace::Stamp;
 
 use super::mutant::{self, Mutant};
@@ -91,6 +91,18 @@ pub enum Scenario {
     KeysSetBack,
     /// Several programs of one device share its key store.
     SiblingPrograms,
+    /// The nodes are 300 ms apart on thin links, and hold no election.
+    LongLinks,
+    /// One node is far from the other two, and the leader is cut off after a long log.
+    FarNode,
+    /// Two nodes cannot reach each other, but both reach the third.
+    PartialCut,
+    /// A client asks for the status through a node that is cut off.
+    StatusAcrossCut,
+    /// A node dies, and the others must not blame a firewall.
+    DeathOrFirewall,
+    /// The leader is cut off again and again, until the nodes report that they are not ready.
+    ConstantElections,
 }
 
 /// Name of a value on the command line.
@@ -162,6 +174,12 @@ fn one(plan: &Plan, sim: &Sim) -> ExitCode {
         Some(Scenario::Secrets) => secrets::secrets(seed, trace),
         Some(Scenario::KeysSetBack) => set_back::keys_set_back(seed, trace),
         Some(Scenario::SiblingPrograms) => siblings::sibling_programs(seed, trace),
+        Some(Scenario::LongLinks) => distance::long_links(seed, trace),
+        Some(Scenario::FarNode) => distance::far_node(seed, trace),
+        Some(Scenario::PartialCut) => distance::partial_cut(seed, trace),
+        Some(Scenario::StatusAcrossCut) => distance::status_across_cut(seed, trace),
+        Some(Scenario::DeathOrFirewall) => distance::death_or_firewall(seed, trace),
+        Some(Scenario::ConstantElections) => distance::constant_elections(seed, trace),
         None => run::run(plan, trace),
     };
     if let Some(file) = &sim.html {

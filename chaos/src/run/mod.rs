@@ -1,8 +1,6 @@
 //! A simulated run: form a cluster, apply load and faults, heal it, let it settle, cut the power, check the promises.
 
 pub mod cluster;
-#[cfg(test)]
-mod distance_tests;
 pub mod files;
 pub mod inflict;
 mod old_copies;
@@ -181,7 +179,7 @@ pub struct Run {
     /// The plan has clients of keys, locks and schedules.
     has_state: bool,
     load: Load,
-    identity: Identity,
+    pub(crate) identity: Identity,
     pub(crate) fired: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     pub(crate) clients: Arc<Mutex<Vec<Endpoint>>>,
     /// The last complete backup.

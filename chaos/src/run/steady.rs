@@ -28,7 +28,7 @@ const LARGE_BYTES: usize = 400_000;
 
 impl Run {
     /// Checks I20 on a cluster that was ready again at `healed`.
-    pub(super) async fn check_steady(&self, room: RoomId, healed: SimInstant) -> Result<(), Violation> {
+    pub(crate) async fn check_steady(&self, room: RoomId, healed: SimInstant) -> Result<(), Violation> {
         let client = self.client().await;
         let is_aftermath = healed.elapsed() < AFTERMATH;
         let mut period = self.observe(&client, room).await?;

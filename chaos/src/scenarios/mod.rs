@@ -1,5 +1,6 @@
 //! Scripted runs, each for one bug that must never come back.
 
+pub mod distance;
 pub mod keyring_lies;
 pub mod lies;
 mod scene;
