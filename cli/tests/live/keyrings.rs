@@ -152,6 +152,23 @@ fn an_export_that_forgets_stale_pins_keeps_the_rules() {
 }
 
 #[test]
+fn a_repeated_service_new_names_the_rooms_that_its_bundle_refuses() {
+    let node = Node::start();
+    node.ok("room create team.notes && u room create team.jobs && u service new other");
+    let again = || node.shell("u service new notes --room team.notes --room team.jobs").err;
+    again();
+    assert!(!again().contains("will refuse"));
+
+    node.ok("room remove team.notes --yes");
+    let as_other = "export UNIBUS_CREDENTIALS_FILE=other.credentials; u room create team.notes && \
+                    u room member add team.notes alice --role admin";
+    assert_eq!(node.shell(as_other).code, Some(0));
+
+    let said = again();
+    assert!(said.contains("will refuse room team.notes") && !said.contains("refuse room team.jobs"), "{said}");
+}
+
+#[test]
 fn explain_names_the_remedy_for_a_member_who_was_added_again() {
     let node = Node::start();
     node.ok("room create team.notes && u service new notes --room team.notes");

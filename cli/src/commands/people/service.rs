@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use unibus_client::{Client, ErrorCode};
+use unibus_client::e2e::Trust;
+use unibus_client::{Client, ErrorCode, Unibus};
 use unibus_proto::files::{CredentialBundle, Identity};
 use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
@@ -59,6 +60,14 @@ async fn new(session: &Session, args: &ServiceNewArgs, out: Output) -> Result<()
     let joined = join(client, args, &mut bundle, file).await;
     let roles = joined.map_err(|failure| interrupted(failure.partly(), args, &bundle, file, out))?;
     report(args, &bundle, &roles, file, user_exists, out)?;
+    let refused = if is_new_bundle { Vec::new() } else { refused_rooms(client, args, &bundle).await };
+    for subject in refused {
+        out.talk(format!(
+            "warning: the service will refuse room {subject}, which contradicts the trust file in its bundle. If the room was \
+             created again on purpose, run as the service: unibusctl trust export --forget-pins --out FILE, and give it that \
+             file as UNIBUS_TRUST_FILE"
+        ));
+    }
     for subject in forward_secret {
         out.talk(format!(
             "warning: room {subject} is forward-secret, so the credentials alone are not enough to use it. Set \
@@ -184,6 +193,19 @@ async fn join(
         }
     }
     Ok(roles)
+}
+
+/// The rooms that contradict the trust file of a bundle, which a repeated command keeps as it is.
+async fn refused_rooms<'a>(client: &Client, args: &'a ServiceNewArgs, bundle: &CredentialBundle) -> Vec<&'a Subject> {
+    let Some(Ok(trust)) = bundle.trust.as_deref().map(Trust::parse) else { return Vec::new() };
+    let keys = Unibus::from_client(client.as_user(bundle.identity.clone())).keys_in_memory().trusting(trust).keys();
+    let mut refused = Vec::new();
+    for Membership { subject, .. } in &args.rooms {
+        if keys.resolve(subject).await.is_err_and(|error| error.code == ErrorCode::Corrupt) {
+            refused.push(subject);
+        }
+    }
+    refused
 }
 
 /// The failure after the user may have been added. Without a file, the bundle is printed, as it has the only keys.
