@@ -8,6 +8,7 @@ use unibus_proto::limits::{
 };
 use unibus_proto::log::{LockRenew, StateWrite};
 use unibus_proto::row::{RoomRow, StateSize};
+use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     Fence, Reject, RenewLockResponse, StateEntry, StateKind, WriteOutcome, WriteStateRequest, WriteStateResponse,
 };
@@ -182,6 +183,7 @@ impl Write {
             require(is_signed && content.actor.is_some() && keyring_id.is_empty(), || {
                 invalid(format!("room {subject} is signed, and the content has no signature; use a client that signs"))
             })?;
+            self.check_user_key(content.actor.as_ref().map_or(&[], |actor| &actor.user_key))?;
             new.terms().is_some_and(|terms| terms.roster_hash == self.room.roster_hash)
         };
         require(is_current, || {
@@ -190,6 +192,22 @@ impl Write {
                  the room is encrypted, and write again"
             );
             reject(ErrorCode::EpochStale, message)
+        })
+    }
+
+    /// Refuses a user key other than the member's in the roster, as after `user rekey`. The write would replace a good
+    /// value with one that no reader accepts.
+    fn check_user_key(&self, user_key: &[u8]) -> Result<(), Reject> {
+        let is_pinned =
+            self.access.member.as_ref().is_some_and(|member| member.key_fingerprint == sha256(user_key)[..]);
+        require(is_pinned, || {
+            let Self { user, room, .. } = self;
+            let message = format!(
+                "the roster of room {} has another key for {user}, so readers would refuse the content; ask an admin of \
+                 the room to remove {user} and add {user} again",
+                room.subject
+            );
+            reject(ErrorCode::Forbidden, message)
         })
     }
 
