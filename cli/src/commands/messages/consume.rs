@@ -417,11 +417,11 @@ impl Work {
         let mut left = Vec::new();
         if state.waiting > 0 {
             let now = self.bus.client().node_time_ms().await?;
-            let pause = human(Duration::from_millis(state.retry_at_ms.saturating_sub(now)));
-            left.push(format!(
-                "{} waiting for a retry (the first is due in {pause})",
-                count(state.waiting.into(), "message")
-            ));
+            let waiting = count(state.waiting.into(), "message");
+            left.push(match Duration::from_millis(state.retry_at_ms.saturating_sub(now)) {
+                Duration::ZERO if !state.key_header.is_empty() => format!("{waiting} behind others with the same key"),
+                pause => format!("{waiting} waiting for a retry (the first is due in {})", human(pause)),
+            });
         }
         if in_hand > 0 {
             left.push(format!("{} held by other workers", count(in_hand.into(), "message")));

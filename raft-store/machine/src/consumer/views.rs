@@ -9,7 +9,7 @@ use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
 
 use super::cursor::Cursor;
 use super::dead::{self, Shelf};
-use super::unacked::end;
+use super::unacked::{end, is_queued};
 use super::{ConsumerId, in_range};
 use crate::apply::Machine;
 use crate::backlog;
@@ -32,8 +32,8 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
     let cursor = Cursor::of(row, 0);
     let runs = cursor.unacked.runs();
     let revived = dead::count(cursor.row.revived);
-    // Entries that wait only for their key have a nominal due time.
-    let retry_at_ms = |run: &UnackedRun| run.due_ms.max(cursor.row.created_ms);
+    // Entries that wait only for their key have a nominal due time, which counts only if no retry is planned.
+    let next_retry = runs.iter().filter(|run| run.waits).min_by_key(|run| (is_queued(run), run.due_ms));
     let unfinished = runs.iter().find(|run| !run.dead).map_or(cursor.row.next_sequence, |run| run.first_sequence);
     Consumer {
         name: id.name.to_string(),
@@ -47,7 +47,7 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
         created_ms: cursor.row.created_ms,
         settings: Some(cursor.settings),
         waiting: cursor.unacked.waiting() + revived,
-        retry_at_ms: runs.iter().filter(|run| run.waits).map(retry_at_ms).min().unwrap_or(0),
+        retry_at_ms: next_retry.map_or(0, |run| run.due_ms.max(cursor.row.created_ms)),
         paused: cursor.row.paused,
         key_header: cursor.row.key_header,
         shared_with: cursor.row.shared_with,
@@ -194,7 +194,12 @@ impl<R: Rows> Machine<R> {
     /// Like [`consumer_ready_ms`](Self::consumer_ready_ms), for a fetch that may hold entries from an earlier attempt.
     pub fn fetch_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName, fetch_id: u64) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;
-        let due_ms = Cursor { fetch_id, ..Cursor::of(row, self.log_time()) }.ready_ms(&self.room(room)?);
+        let room = self.room(room)?;
+        // A deleted entry holds up the later ones with its key until a fetch forgets it.
+        if !row.paused && row.unacked.iter().any(|run| run.waits && run.key != 0 && run.first_sequence < room.floor) {
+            return Some(0);
+        }
+        let due_ms = Cursor { fetch_id, ..Cursor::of(row, self.log_time()) }.ready_ms(&room);
         Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 }

@@ -10,7 +10,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::CONSUMERS_PER_USER_MAX;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
-use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, EntryKeys};
+use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, EntryKeys, RoomPurge};
 use unibus_proto::row::{ConsumerRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{Consumer, ConsumerSettings, FailureReason, RoomRole, Settlement};
@@ -520,6 +520,24 @@ fn a_reset_begins_anew_and_keeps_what_is_dead_with_its_reason() {
 fn put_in_order(log: &mut Log, settings: ConsumerSettings) {
     let put = ConsumerPut { consumer: which("alice", "work"), next_sequence: 1, ..ConsumerPut::default() };
     log.apply(Command::ConsumerPut(ConsumerPut { settings: Some(settings), key_header: "host".into(), ..put }));
+}
+
+#[test]
+fn a_failed_message_holds_up_its_key_until_its_retry_or_its_deletion() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["job"; 2]));
+    put_in_order(&mut log, ConsumerSettings { retry_ms: 60_000, ..ConsumerSettings::default() });
+    assert_eq!(fetch_in_order(&mut log, 9, &[7, 7]), [(1, 1)]);
+
+    settle_waiting(&mut log, 1, 1, Outcome::Nak);
+    assert_eq!((consumer(&log).retry_at_ms, ready_ms(&log)), (log.at_ms + 60_000, log.at_ms + 60_000));
+
+    let purge = RoomPurge { room_id: room_id(ROOM).to_bytes(), user: "alice".into(), before_sequence: 2 };
+    log.apply(Command::RoomPurge(purge));
+    assert_eq!((ready_ms(&log), fetch_in_order(&mut log, 9, &[])), (0, vec![(2, 1)]));
+    assert_eq!(ready_ms(&log), log.at_ms + WAIT_MS);
 }
 
 #[test]
