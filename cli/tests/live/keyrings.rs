@@ -152,6 +152,20 @@ fn an_export_that_forgets_stale_pins_keeps_the_rules() {
 }
 
 #[test]
+fn an_export_leaves_out_a_room_whose_creator_its_rules_forbid() {
+    let node = Node::start();
+    node.ok("service new other && u room create team.notes");
+    node.ok("trust export --encrypted 'team.>' --creator alice --out alice.trust");
+    let as_other = "export UNIBUS_CREDENTIALS_FILE=other.credentials; u room create team.foreign && \
+                    u room member add team.foreign alice";
+    assert_eq!(node.shell(as_other).code, Some(0));
+
+    let renewed = node.shell("u trust export");
+
+    assert!(renewed.out.contains("team.notes") && !renewed.out.contains("team.foreign"), "{renewed:?}");
+}
+
+#[test]
 fn a_repeated_service_new_names_the_rooms_that_its_bundle_refuses() {
     let node = Node::start();
     node.ok("room create team.notes && u room create team.jobs && u service new other");

@@ -227,13 +227,13 @@ impl<P: Platform> Sealer<P> {
     async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.renewed(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
-        // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
-        let is_refused = |room: &&Room| {
-            let is_plaintext = room.policy.is_none_or(|policy| !policy.encrypt);
-            is_plaintext && room.subject.parse().is_ok_and(|subject| self.shared.trust.requires_encryption(&subject))
-        };
-        for room in rooms.iter().filter(|room| !is_refused(room)) {
-            let Some((id, state)) = self.pinned_room(room).await? else { continue };
+        for room in rooms {
+            let pinned = match self.pinned_room(room).await {
+                // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
+                Err(error) if error.code == ErrorCode::Corrupt && self.breaks_rule(room).await? => None,
+                pinned => pinned?,
+            };
+            let Some((id, state)) = pinned else { continue };
             trust.pin_room(id, &state.rosters[&id]);
             for (user, fingerprint) in state.rosters[&id].members() {
                 pinned_keys.entry(user).or_default().push(fingerprint);
@@ -260,6 +260,18 @@ impl<P: Platform> Sealer<P> {
             trust.pin_user(&devices);
         }
         Ok(trust)
+    }
+
+    /// Returns whether a room of a listing is plaintext, or has a creator, that a rule of the trust file forbids.
+    async fn breaks_rule(&self, room: &Room) -> Result<bool, Error> {
+        let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id)) else { return Ok(false) };
+        let trust = &self.shared.trust;
+        if room.policy.is_none_or(|policy| !policy.encrypt) {
+            return Ok(trust.requires_encryption(&subject));
+        }
+        let mut state = State::default();
+        let roster = self.proven_roster(&mut state, id).await?;
+        Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
     }
 
     /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
