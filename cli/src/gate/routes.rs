@@ -56,6 +56,7 @@ pub fn router(gate: Arc<Gate>) -> Router {
     router
         .fallback(unknown)
         .method_not_allowed_fallback(wrong_method)
+        .layer(from_fn(refuse_partial_put))
         .layer(map_request(request::move_token_to_header))
         .layer(from_fn(traced))
         .layer(from_fn_with_state(gate.clone(), browser::cors))
@@ -68,6 +69,14 @@ async fn traced(request: Request, next: Next) -> Response {
     let traceparent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
     let traceparent = traceparent.unwrap_or_default().to_owned();
     in_trace(&traceparent, next.run(request)).await
+}
+
+/// Refuses a PUT of a byte range, which would otherwise be stored as the whole content (RFC 9110, section 14.5).
+async fn refuse_partial_put(request: Request, next: Next) -> Answered {
+    if request.method() == Method::PUT && request.headers().contains_key(header::CONTENT_RANGE) {
+        return Err(Problem::invalid("found the header Content-Range, expected the whole content in one request"));
+    }
+    Ok(next.run(request).await)
 }
 
 /// A JSON object of `unibus.gate.v1.<thing>`.

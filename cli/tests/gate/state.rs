@@ -49,6 +49,17 @@ fn entries(gate: &Gate, path: &str) -> Vec<Value> {
 }
 
 #[test]
+fn a_byte_range_does_not_replace_a_value() {
+    let (node, gate) = start();
+    put(&gate, "/rooms/ops/keys/mode", "whole");
+
+    let refused = gate.send("PUT", "/rooms/ops/keys/mode", &[("content-range", "bytes 0-0/5")], b"W");
+
+    assert_eq!(refused.code(400), "INVALID");
+    assert_eq!(node.ok("kv get ops mode").trim(), "whole");
+}
+
+#[test]
 fn keys_of_an_encrypted_room_follow_the_conditions_of_http() {
     let (_node, gate) = start();
     let key = "/rooms/ops/keys/db/password";
