@@ -44,7 +44,14 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
             Err(error) if error.code == ErrorCode::RoomNotFound => {}
             found => break found.during(&step)?,
         }
-        bus.keys().check_new_room(&subject, policy).during(&step)?;
+        if bus.keys().check_new_room(&subject, policy).is_err() {
+            // An admin cannot create this room in their place, because it must have no third member.
+            let message = format!("{step}: this program's trust file would refuse the room; nothing was created");
+            return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy(format!(
+                "renew the trust file with `unibusctl trust export`: add `--creator {agent} --creator {user}` to a rule \
+                 that covers the room, or --forget-pins if the file pins an earlier room of this subject"
+            )));
+        }
         match bus.client().create_room(&subject, policy).await {
             Err(error) if error.code == ErrorCode::AlreadyExists && attempts < ATTEMPTS_MAX => attempts += 1,
             made => break made.during(&step)?.room,

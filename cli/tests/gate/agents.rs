@@ -341,6 +341,38 @@ fn a_task_is_not_sent_if_the_trust_file_refuses_the_room_for_its_answer() {
 
     assert!(said.code == Some(4) && said.err.contains("nothing was created"), "{said:?}");
     assert_eq!(node.ok("--profile scout sub agent.scout.in --from earliest --until-end --raw"), "");
+
+    assert!(said.err.contains("--creator scout --creator ann"), "{said:?}");
+    node.ok("--profile ann trust export --encrypted '>' --creator alice --creator scout --creator ann --out ann.trust");
+    let said = node.shell("u --profile ann agent ask scout task --wait 1s");
+    assert!(said.err.contains("the task is stored"), "{said:?}");
+}
+
+#[test]
+fn a_repeated_agent_new_names_the_readers_who_have_a_new_key() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok(
+        "agent new scout && mkdir new && (cd new && u identity new ann) && u user rekey ann --key new/ann.pub --yes",
+    );
+
+    let said = node.shell("u agent new scout");
+
+    assert!(said.code == Some(0) && said.err.contains("room member remove agent.scout.out ann"), "{said:?}");
+}
+
+#[test]
+fn a_member_with_a_new_key_replaces_no_value_of_a_signed_room() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("room create ops --plaintext --sign && u room member add ops ann && u --profile ann kv put ops mode old");
+    node.ok("whoami && mkdir new && u identity new ann --out new && u user rekey ann --key new/ann.pub --yes && cp new/ann.identity ann.identity");
+
+    for write in ["kv put ops mode new", "schedule put ops tick now --every 1h", "pub ops later --in 1h"] {
+        let said = node.shell(&format!("u --profile ann {write}"));
+        assert!(said.code == Some(4) && said.err.contains("has another key for ann"), "{said:?}");
+    }
+    assert_eq!(node.ok("kv get ops mode").trim(), "old");
 }
 
 #[test]

@@ -1,11 +1,15 @@
 //! The rooms, members and grants of a new agent.
 
+use std::collections::BTreeMap;
+
 use unibus_client::{Client, ErrorCode, RoomSettings, Unibus};
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Right, Room, RoomPolicy, RoomRole, UserRole, UserStatus};
+use unibus_proto::v1::{Right, Room, RoomMember, RoomPolicy, RoomRole, User, UserRole, UserStatus};
 
+use crate::commands::rooms::room::role_name;
 use crate::envelope::Place;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
@@ -101,13 +105,14 @@ async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str, out: Outp
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
     for subject in rooms.iter().filter(|room| is_managed(room)).filter_map(|room| room.subject.parse::<Subject>().ok())
     {
+        let members = bus.members(subject.as_str()).await.during(step)?;
         let mut readers = vec![agent.to_string()];
         if subject == own {
-            let users = bus.client().list_users().await.during(step)?;
-            readers =
-                users.into_iter().filter(|user| user.status() == UserStatus::Active).map(|it| it.handle).collect();
+            let mut users = bus.client().list_users().await.during(step)?;
+            users.retain(|user| user.status() == UserStatus::Active);
+            warn_of_new_keys(&subject, &members, &users, out);
+            readers = users.into_iter().map(|user| user.handle).collect();
         }
-        let members = bus.members(subject.as_str()).await.during(step)?;
         for reader in readers.iter().filter(|reader| members.iter().all(|member| member.user != **reader)) {
             match add(bus, &subject, reader, RoomRole::Reader, step).await {
                 // Nodes refuse the earlier key of a user who has a new one. The agent works without that reader.
@@ -120,6 +125,19 @@ async fn share_announcements(bus: &Unibus, agent: &Handle, step: &str, out: Outp
         }
     }
     Ok(())
+}
+
+/// Names the members whose user key is no longer the one in the roster. To trust a new key is a person's decision.
+fn warn_of_new_keys(subject: &Subject, members: &[RoomMember], users: &[User], out: Output) {
+    let keys: BTreeMap<_, _> = users.iter().map(|user| (&user.handle, sha256(&user.user_key))).collect();
+    for member in members.iter().filter(|it| keys.get(&it.user).is_some_and(|key| it.key_fingerprint != key[..])) {
+        let user = &member.user;
+        let role = role_name(member.role());
+        out.talk(format!(
+            "warning: {user} has a new key, and cannot read {subject}. Run `unibusctl device verify DEVICE {user}`, and \
+             then:\n  unibusctl room member remove {subject} {user}\n  unibusctl room member add {subject} {user} --role {role}"
+        ));
+    }
 }
 
 async fn add(bus: &Unibus, room: &Subject, user: &str, role: RoomRole, step: &str) -> Result<()> {
