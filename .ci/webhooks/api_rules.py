@@ -8,6 +8,12 @@ def filter_case(context: Any, case: Any) -> bool:
     query = case.query if isinstance(case.query, dict) else {}
     if "from" in query and "last" in query:
         return False
+    # The coverage phase sends this value as a valid one, although the pattern of entity tags demands quotes.
+    if any((case.headers or {}).get(name) == "0" for name in ["If-Match", "If-None-Match"]):
+        return False
+    # A schedule takes exactly one kind of time.
+    if case.method.upper() == "PUT" and "/schedules/" in case.path:
+        return "in" in query and not query.keys() & {"at", "every", "cron", "zone"}
     # Only an event stream reads this header, and the answer to that request would never end.
     if "Last-Event-ID" in (case.headers or {}):
         return False

@@ -230,7 +230,8 @@ def schemathesis(lab: Lab) -> None:
     lab.unibusctl("room", "create", "api.jobs")
     lab.unibusctl("consumer", "put", "api.jobs", "w")
     lab.unibusctl("room", "create", "api.questions", "--ephemeral")
-    gate = Gate(lab, "")
+    # These lines continue the table of the token.
+    gate = Gate(lab, "".join(f'{right} = [">"]\n' for right in ["read_keys", "write_keys", "locks", "schedules"]))
     gate.call("PUT", "/rooms/api.jobs/files/a.txt", b"content")
     shutil.copy(HERE / "schemathesis.toml", lab.work)
     words = [sys.executable, "-m", "schemathesis.cli", "run", f"http://127.0.0.1:{gate.port}/openapi.json"]
