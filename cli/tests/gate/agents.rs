@@ -376,6 +376,44 @@ fn a_member_with_a_new_key_replaces_no_value_of_a_signed_room() {
 }
 
 #[test]
+fn a_replaced_key_of_a_room_admin_deletes_nothing_until_the_room_accepts_it() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("room create ops && u room member add ops ann --role admin && u pub ops kept && u kv put ops mode old");
+    node.ok("schedule put ops tick now --every 1h && u consumer put ops w");
+    node.ok("whoami && mkdir new && u identity new ann --out new && u user rekey ann --key new/ann.pub --yes");
+    node.ok("whoami && cp new/ann.identity ann.identity");
+
+    for deletion in [
+        "room purge ops --before latest --yes",
+        "room erase ops 2 --yes",
+        "kv delete ops mode",
+        "schedule remove ops tick",
+        "consumer remove ops w --owner alice",
+    ] {
+        let said = node.shell(&format!("u --profile ann {deletion}"));
+        assert!(said.code == Some(4) && said.err.contains("has another key for ann"), "{deletion}: {said:?}");
+    }
+    assert_eq!(node.ok("sub ops --from earliest --until-end --raw").trim(), "kept");
+
+    let ann: Value = serde_json::from_str(&node.ok("--profile ann whoami --json")).unwrap();
+    node.ok(&format!("device verify {} ann && u room member remove ops ann --yes", ann["device"]));
+    node.ok("room member add ops ann --role admin && u --profile ann kv delete ops mode");
+}
+
+#[test]
+fn a_user_who_may_only_send_tasks_changes_no_state_of_a_plaintext_inbox() {
+    let node = Node::start();
+    add_person(&node, "ann");
+    node.ok("agent new scout --plaintext && u --profile scout kv put agent.scout.in note own");
+
+    assert_eq!(node.shell("u --profile ann kv put agent.scout.in note other").code, Some(4));
+
+    node.ok("--profile ann pub agent.scout.in task");
+    assert_eq!(node.ok("--profile scout kv get agent.scout.in note").trim(), "own");
+}
+
+#[test]
 fn a_new_agent_takes_no_profile_of_another_identity() {
     let node = Node::start();
     let refused = node.shell("u agent new dev");

@@ -204,6 +204,11 @@ impl<R: Rows> Machine<R> {
         self.any_room_access(room, user).filter(|(row, _)| closing::is_closed(row))
     }
 
+    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them (shard).
+    pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
+        access::check_key(&self.rows, room, access, user.as_str())
+    }
+
     fn any_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         let row = self.room(room)?;
         let access = access::in_room(&self.rows, room, &row, user.as_str());

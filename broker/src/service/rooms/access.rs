@@ -142,6 +142,14 @@ impl<E: Env> Service<E> {
         )))
     }
 
+    /// Refuses a room admin whose user key was replaced, before an action that carries no signature.
+    pub(in crate::service) fn check_member_key(&self, user: &Handle, access: &Access) -> Outcome<()> {
+        Ok(self
+            .shards()
+            .group(access.shard)?
+            .view(|machine| machine.check_member_key(&access.row, &access.may, user))?)
+    }
+
     /// A room that the user may read, according to the local replica.
     pub(in crate::service) fn readable_here(&self, user: &Handle, wanted: &Wanted) -> Option<Access> {
         self.visible_here(user, wanted).filter(|access| access.may.subscribe)

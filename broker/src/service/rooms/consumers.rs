@@ -107,8 +107,11 @@ impl<E: Env> Service<E> {
     }
 
     fn check_use(&self, Asked { actor, user, name, .. }: &Asked, access: &Access, purpose: Use) -> Outcome<()> {
-        if actor == user || access.may.manage {
+        if actor == user {
             return Ok(());
+        }
+        if access.may.manage {
+            return self.check_member_key(actor, access);
         }
         let shared =
             self.shards().group(access.shard)?.view(|machine| machine.consumer_shared_with(access.room, user, name));

@@ -29,6 +29,7 @@ impl<E: Env> Service<E> {
         let sequence = request.sequence;
         let access = self.visible_now(caller, &Wanted::of(request.room.as_ref())?).await?;
         check_manages(user, &access)?;
+        self.check_member_key(user, &access)?;
         self.check_erasable(&access, sequence).await?;
         self.enable_level("erasing messages", WIPES_LEVEL).await?;
 

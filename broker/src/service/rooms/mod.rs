@@ -237,6 +237,7 @@ impl<E: Env> Service<E> {
                 "purge {subject}: {user} is not an admin of the room; ask one of its admins"
             )));
         }
+        self.check_member_key(user, &access)?;
         let before_sequence = match request.before {
             Some(purge_room_request::Before::Sequence(sequence)) => sequence,
             Some(purge_room_request::Before::TimeMs(time_ms)) => self.first_at(&access, time_ms).await?,

@@ -131,7 +131,7 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
         "ask {handle} for the device id that `unibusctl whoami` prints on their new machine, and verify it with: \
          unibusctl device verify ID {handle}\nthen {handle} must be added again to every encrypted or signed room they \
          belong to, and to every room they administer; in each of these rooms, another admin of the room must run:\n  \
-         unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} --role member"
+         unibusctl room member remove SUBJECT {handle}\n  unibusctl room member add SUBJECT {handle} --role ROLE\nwhere ROLE is the one that `unibusctl room member list SUBJECT` shows beforehand"
     );
     changed(&answer.user.unwrap_or_default(), &answer.missing, &what, &next, out)
 }

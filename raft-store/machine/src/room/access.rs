@@ -6,13 +6,15 @@
 
 use std::fmt;
 
+use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{AccessRow, MemberRow, RoomRow};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Grant, Right, RoomRole, UserRole, UserStatus};
+use unibus_proto::v1::{Grant, Reject, Right, RoomRole, UserRole, UserStatus};
 
 use crate::e2e::keyring::takes_guests;
+use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
@@ -179,10 +181,11 @@ impl RoomAccess {
     }
 
     /// True if the user may change keys, locks and schedules. In an encrypted room a grant admits only a guest's
-    /// messages, also to a reader: devices accept state from nobody below the role `member`.
+    /// messages, also to a reader: devices accept state from nobody below the role `member`. Elsewhere, a user who may
+    /// only send messages to a room, such as an inbox, must not destroy state that they cannot see.
     pub(crate) fn writes_state(&self, room: &RoomRow) -> bool {
         let is_member = self.member.as_ref().is_some_and(|member| member.role() >= RoomRole::Member);
-        self.publish && (is_member || room.policy.is_none_or(|policy| !policy.encrypt))
+        self.publish && (is_member || (self.subscribe && room.policy.is_none_or(|policy| !policy.encrypt)))
     }
 
     /// The user's role in the room, or the role closest to what was granted to them.
@@ -211,4 +214,23 @@ pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str)
     let target = AccessTarget::of_room(target.subject, room, target.member, Right::Publish);
     let publish = decide(Right::Publish, &target, &standing).allows();
     RoomAccess { publish, subscribe, manage, member }
+}
+
+/// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. An admin of
+/// the cluster can replace any key, and must not gain the member's right to delete by that.
+pub(crate) fn check_key<R: Rows>(rows: &R, room: &RoomRow, access: &RoomAccess, user: &str) -> Result<(), Reject> {
+    let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
+    let Some(member) = access.member.as_ref().filter(|_| is_protected) else { return Ok(()) };
+    // A shard has no fingerprint of a user whose access has never changed.
+    let current = row(rows, false, user).key_fingerprint;
+    require(current.is_empty() || current == member.key_fingerprint, || other_key(room, user))
+}
+
+/// The refusal of a user whose key is not the one in the room's roster.
+pub(crate) fn other_key(room: &RoomRow, user: &str) -> Reject {
+    let message = format!(
+        "the roster of room {} has another key for {user}; ask an admin of the room to remove {user} and add {user} again",
+        room.subject
+    );
+    reject(ErrorCode::Forbidden, message)
 }

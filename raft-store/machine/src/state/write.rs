@@ -76,6 +76,7 @@ fn open_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(
         );
         reject(ErrorCode::Forbidden, message)
     })?;
+    access::check_key(step.rows, &room, &access, user.as_str())?;
     require(!is_ephemeral(&room), || {
         invalid(format!("room {subject} is ephemeral, and stores no keys, locks or schedules; use a stored room"))
     })?;
@@ -195,20 +196,11 @@ impl Write {
         })
     }
 
-    /// Refuses a user key other than the member's in the roster, as after `user rekey`. The write would replace a good
-    /// value with one that no reader accepts.
+    /// Refuses content that no reader would accept, also if the shard has not yet been told that the key was replaced.
     fn check_user_key(&self, user_key: &[u8]) -> Result<(), Reject> {
         let is_pinned =
             self.access.member.as_ref().is_some_and(|member| member.key_fingerprint == sha256(user_key)[..]);
-        require(is_pinned, || {
-            let Self { user, room, .. } = self;
-            let message = format!(
-                "the roster of room {} has another key for {user}, so readers would refuse the content; ask an admin of \
-                 the room to remove {user} and add {user} again",
-                room.subject
-            );
-            reject(ErrorCode::Forbidden, message)
-        })
+        require(is_pinned, || access::other_key(&self.room, self.user.as_str()))
     }
 
     /// Refuses a write that makes the state of the room or the shard grow beyond its limits.
