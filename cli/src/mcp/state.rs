@@ -203,15 +203,30 @@ impl StateTools<'_> {
         let LockArguments { room, name, ttl_seconds, wait_seconds, fencing_token } = arguments;
         let room = self.authorize(Right::Locks, &room)?;
         if let Some(token) = fencing_token.filter(|token| *token > 0) {
-            let fence = &Fence { lock: name, token };
-            self.with_state(&room, |state| async move { state.renew_lock(fence.clone()).await }).await?;
-            return own(json!({ "fencing_token": token }));
+            return self.renew_lock(&room, &Fence { lock: name, token }, seconds(ttl_seconds)).await;
         }
 
         let ttl = seconds(ttl_seconds).unwrap_or(LOCK_TTL_MAX);
         let wait = seconds(wait_seconds).unwrap_or_default();
         let lock = self.with_state(&room, |state| state.lock(&name).ttl(ttl).wait(wait).into_future()).await?;
         own(json!({ "fencing_token": lock.detach().token, "ttl_seconds": ttl.as_secs() }))
+    }
+
+    /// A renewal cannot change the time to live, so a model that asks for another one is refused.
+    async fn renew_lock(&self, room: &Subject, fence: &Fence, wanted: Option<Duration>) -> Result<Found> {
+        if let Some(wanted) = wanted {
+            let lock = self.with_state(room, |state| async move { state.get_of(StateKind::Lock, &fence.lock).await });
+            let ttl = lock.await?.filter(|lock| lock.revision == fence.token).and_then(|lock| lock.ttl());
+            if let Some(ttl) = ttl.filter(|ttl| *ttl != wanted) {
+                return Err(wrong_arguments(format!(
+                    "the lock was not renewed: found ttl_seconds {}, expected none or the {} with which it was acquired",
+                    wanted.as_secs(),
+                    ttl.as_secs()
+                )));
+            }
+        }
+        self.with_state(room, |state| async move { state.renew_lock(fence.clone()).await }).await?;
+        own(json!({ "fencing_token": fence.token }))
     }
 
     async fn unlock(&self, UnlockArguments { room, name, fencing_token }: UnlockArguments) -> Result<Found> {

@@ -96,7 +96,8 @@ pub struct LockArguments {
     pub room: String,
     /// Name of the lock, which is not encrypted
     pub name: String,
-    /// Seconds for which the lock lasts after it is acquired or renewed; at least 10, default 300
+    /// Seconds for which the lock lasts after it is acquired or renewed; at least 10, default 300. A renewal cannot
+    /// change it
     #[schemars(range(max = LOCK_SECONDS_MAX))]
     pub ttl_seconds: Option<u64>,
     /// Seconds to wait if the lock is held; default 0

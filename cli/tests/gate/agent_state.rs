@@ -89,6 +89,9 @@ fn a_model_keeps_notes_takes_a_lock_and_reminds_itself() {
     let fenced = note("plan", json!({ "text": "rest", "lock": "edit", "fencing_token": token }));
     refuses(&mut host, "lock", note("edit", json!({})), "LOCK_HELD");
     refuses(&mut host, "put_key", note("plan", json!({ "text": "x", "lock": "edit" })), "both or neither");
+    let renewal = |ttl: u64| note("edit", json!({ "fencing_token": token, "ttl_seconds": ttl }));
+    refuses(&mut host, "lock", renewal(60), "the 300 with which it was acquired");
+    host.ok("lock", renewal(300));
     host.ok("lock", held.clone());
     host.ok("put_key", fenced.clone());
 
