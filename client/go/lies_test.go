@@ -462,6 +462,13 @@ func TestTheRulesOfATrustFileHold(t *testing.T) {
 	fails(t, errorOf(Connect(s.ctx)), ErrInvalid, "trust file")
 }
 
+func TestATrustFileInTheVariablesAppliesToAProfile(t *testing.T) {
+	s := newScene(t)
+	t.Setenv("UNIBUS_PROFILE", "dev")
+	t.Setenv("UNIBUS_TRUST", `{"format": "unibus.trust.v1", "cluster": "`+strings.Repeat("0", 32)+`"}`)
+	fails(t, errorOf(Connect(s.ctx)), ErrCorrupt, "is for cluster")
+}
+
 func TestAReaderOfLettersIsSentOne(t *testing.T) {
 	s := newScene(t)
 	carol := newUser("carol")

@@ -33,8 +33,8 @@ pub struct TrustExportArgs {
     /// option for more filters
     #[arg(long, value_name = "FILTER")]
     pub encrypted: Vec<SubjectFilter>,
-    /// Accept the rooms of --encrypted only if this user created them. Repeat the option for more users; by default any
-    /// user may create them
+    /// Accept rooms of --encrypted that the file does not pin only if this user created them. Repeat the option for more
+    /// users; by default any user may create them
     #[arg(long, value_name = "USER", requires = "encrypted")]
     pub creator: Vec<Handle>,
     /// Ignore the pins of the trust file or bundle in use, and believe the nodes instead. Its rules are kept. Use this

@@ -112,6 +112,18 @@ fn a_trust_file_refuses_a_plaintext_room_where_it_requires_encryption() {
 }
 
 #[test]
+fn a_trust_file_in_the_variables_applies_to_a_named_profile() {
+    let node = Node::start();
+    node.ok("room create team.open --plaintext");
+    let said = node.shell("u trust export --encrypted 'team.>' --out other.trust");
+    assert!(said.code == Some(0) && said.err.contains("does not pin team.open"), "{said:?}");
+
+    let said = node.shell("UNIBUS_TRUST_FILE=other.trust u --profile dev pub team.open secret");
+
+    assert!(said.code == Some(1) && said.err.contains("requires encryption"), "{said:?}");
+}
+
+#[test]
 fn a_key_backup_is_updated_once_it_exists() {
     let node = Node::start();
     assert!(node.shell("u key backup update").err.contains("unibusctl key backup create"));

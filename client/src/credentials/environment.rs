@@ -138,7 +138,11 @@ impl Environment {
     /// `UNIBUS_CREDENTIALS=$(a command that fails)`, a program must not sign in as another user.
     pub fn has_credentials(&self) -> bool {
         let is_given = |setting: &&str| Form::ALL.iter().any(|form| self.value(&form.variable(setting)).is_some());
-        SETTINGS.iter().any(is_given) || self.identity_variable().is_some() || self.systemd(SYSTEMD_BUNDLE).is_some()
+        SETTINGS.iter().any(is_given) || self.has_identity()
+    }
+
+    fn has_identity(&self) -> bool {
+        self.identity_variable().is_some() || self.systemd(SYSTEMD_BUNDLE).is_some()
     }
 
     /// Loads the credentials that the variables give. No profile is read.
@@ -181,7 +185,8 @@ impl Environment {
         Ok(Credentials { source, identity, ca, nodes, trust, key_store: self.key_store(None), profile: None })
     }
 
-    /// Loads the credentials of a profile. Of the variables, only those for the key store and the passphrase apply.
+    /// Loads the credentials of a profile. Of the variables, only those for the key store and the passphrase apply, and
+    /// those for a trust file unless it belongs to an identity in the variables.
     pub fn load_profile(&self, name: &str) -> Result<Credentials, CredentialsError> {
         let source = format!("profile {name:?}");
         self.read_profile(name, &source).map_err(|error| error.within(&source))
@@ -199,12 +204,17 @@ impl Environment {
         let ca_source = format!("certificate authority file {}", profile.ca.display());
         let ca = fs::read(&profile.ca).and_then(|bytes| Ok(text::decode(&bytes)?));
         let ca = ca.map_err(|error| CredentialsError::new(format!("{ca_source}: {error}"), parts::CA_REMEDY))?;
+        let given_trust = if self.has_identity() { None } else { self.setting(TRUST)? };
+        let trust = match given_trust {
+            Some(found) => parts::trust(&found.source, &found.text)?,
+            None => parts::trust_beside(&profile.identity)?,
+        };
         Ok(Credentials {
             source: source.into(),
             identity,
             ca: parts::ca(&ca_source, &ca)?,
             nodes: parts::nodes("nodes", profile.nodes.iter().map(String::as_str), add_again)?,
-            trust: parts::trust_beside(&profile.identity)?,
+            trust,
             key_store: self.key_store(data_dir().map(|dir| dir.join("keys"))),
             profile: Some(path),
         })

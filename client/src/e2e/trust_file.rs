@@ -195,6 +195,11 @@ impl Trust {
         }
     }
 
+    /// Returns whether a rule covers the subject, but no room is pinned under it.
+    pub fn lacks_pin(&self, subject: &Subject) -> bool {
+        self.requires_encryption(subject) && self.room(subject).is_none()
+    }
+
     /// A trust file with the rules of this one, which pins no cluster, room or user.
     pub fn without_pins(&self) -> Self {
         Self { rules: self.rules.clone(), ..Self::default() }

@@ -46,6 +46,14 @@ async fn export(args: &TrustExportArgs, session: Session, out: Output) -> Result
         trust.require_encryption(filter.clone(), creators.clone());
     }
 
+    let rooms = client.list_rooms(None).await.during(STEP)?;
+    for subject in rooms.iter().filter_map(|room| room.subject.parse().ok()).filter(|it| trust.lacks_pin(it)) {
+        out.talk(format!(
+            "warning: the file does not pin {subject}, and refuses the room if it is plaintext or has a creator that a \
+             rule forbids"
+        ));
+    }
+
     let text = trust.to_text();
     let Some(path) = &args.out else {
         return out.either("trust", || json!({ "trust": text }), || text.trim_end().into());

@@ -60,7 +60,7 @@ func Load(ctx context.Context, profile string) (*Credentials, error) {
 	if profile == "" || dir == "" {
 		return nil, explain(errors.New("found none in the environment, and no profile"), "credentials", anyRemedy)
 	}
-	found, err := fromProfile(dir, profile)
+	found, err := fromProfile(ctx, dir, profile)
 	return found, explain(err, "profile", "list the profiles with `unibusctl profile list`, or "+anyRemedy)
 }
 
@@ -117,7 +117,7 @@ func defaultProfile(dir string) (string, error) {
 	return strings.Join(found, ""), nil
 }
 
-func fromProfile(dir, name string) (*Credentials, error) {
+func fromProfile(ctx context.Context, dir, name string) (*Credentials, error) {
 	if !profileName.MatchString(name) {
 		return nil, errors.New("the name is not 1 to 64 of A-Z a-z 0-9 . _ -")
 	}
@@ -140,6 +140,13 @@ func fromProfile(dir, name string) (*Credentials, error) {
 	}
 	if content.CA, err = readFile(profile.CA, 0); err != nil {
 		return nil, err
+	}
+
+	// With an identity in the variables, the trust file there belongs to that identity.
+	if !hasIdentity() {
+		if content.Trust, err = setting(ctx, trustVariable); err != nil {
+			return nil, err
+		}
 	}
 
 	// unibusctl records the addresses that it learns. A damaged record is as good as none.

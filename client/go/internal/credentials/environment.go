@@ -36,12 +36,23 @@ func isSecret(variable string) bool {
 	return variable == bundleVariable || variable == identityVariable
 }
 
-// hasVariables counts an empty variable for a secret as set: after a failed command substitution, a program must not
-// sign in as the user of the default profile.
 func hasVariables() bool {
 	for _, variable := range variables {
 		for _, form := range forms {
-			if value, isSet := os.LookupEnv(variable + form); value != "" || isSet && isSecret(variable) {
+			if os.Getenv(variable+form) != "" {
+				return true
+			}
+		}
+	}
+	return hasIdentity()
+}
+
+// hasIdentity counts an empty variable as set: after a failed command substitution, a program must not sign in as the
+// user of the default profile.
+func hasIdentity() bool {
+	for _, variable := range []string{bundleVariable, identityVariable} {
+		for _, form := range forms {
+			if _, isSet := os.LookupEnv(variable + form); isSet {
 				return true
 			}
 		}
