@@ -10,6 +10,7 @@
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
 //! - `restore`: the signed notice of a restore;
+//! - [`segment_id`]: the ids of message files;
 //! - [`signed`]: signed documents;
 //! - [`message_signature`]: the signatures of messages in signed rooms;
 //! - [`state`]: the signatures of keys, locks and schedules; [`timetable`]: the times at which schedules fire;
@@ -37,6 +38,7 @@ pub mod principal;
 pub mod progress;
 #[cfg(feature = "files")]
 pub mod restore;
+pub mod segment_id;
 pub mod signed;
 pub mod state;
 #[cfg(feature = "hash")]

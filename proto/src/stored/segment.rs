@@ -16,6 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::delivery::StoredDelivery;
 use crate::id::{ClusterId, GroupId, RoomId};
 use crate::position::Sequence;
+pub use crate::segment_id::{last_segment, rewrite_number, rewritten_id};
 
 /// The version of this layout.
 pub const VERSION: u32 = 1;
@@ -159,21 +160,6 @@ impl FileOwner {
         head[PLACE_BYTES + 4..].copy_from_slice(body);
         crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
     }
-}
-
-/// The id of the file that the rewrite with this number makes of the segments up to `last`.
-pub fn rewritten_id(last: u64, rewrite: u32) -> u64 {
-    u64::from(rewrite) << 32 | last
-}
-
-/// The number of the last segment in the file with this id. Files are ordered by it.
-pub fn last_segment(id: u64) -> u64 {
-    id & u64::from(u32::MAX)
-}
-
-/// The number of the rewrite that made the file with this id; 0 for a file that was appended to.
-pub fn rewrite_number(id: u64) -> u32 {
-    (id >> 32) as u32
 }
 
 /// Size of the record of `delivery`.

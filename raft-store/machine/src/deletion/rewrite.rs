@@ -10,7 +10,7 @@ use bytes::Bytes;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{RoomSequence, SegmentRewrite};
 use unibus_proto::row::{RoomRow, SegmentRow};
-use unibus_proto::stored::segment::{last_segment, rewritten_id};
+use unibus_proto::segment_id::{last_segment, rewritten_id};
 use unibus_proto::v1::Reject;
 
 use super::{check_level, wipe};

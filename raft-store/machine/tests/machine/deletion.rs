@@ -7,7 +7,7 @@ use unibus_proto::log::{
     FeatureLevel, MessageErase, PublishGroup, RoomPurge, RoomSequence, SegmentRewrite, SegmentSealed, WipeBegin,
     WipeDone,
 };
-use unibus_proto::stored::segment::rewritten_id;
+use unibus_proto::segment_id::rewritten_id;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, RoomRole};
 
