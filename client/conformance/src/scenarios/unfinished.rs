@@ -45,7 +45,8 @@ impl Rooms {
     pub async fn begin(&self, sdk: &Sdk<'_>, driver: &Driver) -> Checked<Unfinished> {
         let path = sdk.dir.join("paused");
         require(Command::new("mkfifo").arg(&path).status().await?.success(), "mkfifo has failed")?;
-        let mut source = pipe::OpenOptions::new().read_write(true).open_sender(&path)?;
+        // Opened for reading too, or else the call would wait for the driver.
+        let mut source = pipe::Sender::from_file(std::fs::File::options().read(true).write(true).open(&path)?)?;
         let upload = driver.begin(json!({ "op": "put_file", "room": self.files, "name": "paused", "path": path }));
         let written = timeout(TIMEOUT, source.write_all(&ops::noise(UPLOAD_BYTES))).await;
         written.map_err(|_| "put_file: the driver does not read its source")??;
