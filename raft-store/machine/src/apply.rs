@@ -55,14 +55,19 @@ impl<R: Rows> Machine<R> {
         Self { segment_bytes_max, ..self }
     }
 
-    /// Applies the next entry of the group's log. A refused command changes nothing but log time.
+    /// Applies the next entry of the group's log. A refused command changes nothing but log time, and removes the
+    /// entries of state that it has found expired by that time.
     pub fn apply(&mut self, entry: Entry, proposal: Proposal) -> Applied {
         debug_assert_eq!(entry.group, self.group, "an entry of another group's log");
         let mut step = Step::begin(self, proposal.at_ms);
         let unstarted = step.group.state;
         state::note_start(&mut step.group);
+        let started = step.group.state;
         let answer = dispatch(&mut step, proposal.command).unwrap_or_else(|reject| {
-            step.group.state = unstarted;
+            // The revision and the totals of such a removal must stay.
+            if step.group.state == started {
+                step.group.state = unstarted;
+            }
             CommandReply::Rejected(reject)
         });
         step.finish(answer)

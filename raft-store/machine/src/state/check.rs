@@ -54,6 +54,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
             let revision = change.revision;
             ensure(from <= revision && history::run_of(revision) <= from, || format!("{revision} is misplaced"))?;
             ensure(*previous < revision, || format!("{revision} is out of order, or below the floor"))?;
+            ensure(revision <= position(&group), || format!("{revision} is in the future"))?;
             *previous = revision;
         }
         ensure(!row.changes.is_empty(), || "it has no changes".into())?;

@@ -216,6 +216,22 @@ fn watchers_see_an_expiry_and_are_reset_once_the_changes_are_gone() {
 }
 
 #[test]
+fn an_expiry_that_a_refused_write_finds_is_shown_once_and_keeps_its_revision() {
+    let mut scene = Scene::new();
+    let first = scene.write(lasting(StateKind::Key, "ban", 5 * SECOND)).revision;
+    scene.log.at_ms += 5 * SECOND;
+    let mut signed = put("ban", "again");
+    signed.content.as_mut().unwrap().signature = vec![1; 64].into();
+    assert!(matches!(scene.log.answer(scene.command(&scene.bob, signed)), Reply::Rejected(_)));
+
+    let seen = scene.changes(first);
+    assert!(matches!(&seen.changes[..], [gone] if gone.content.is_none() && gone.revision == seen.position));
+    let next = scene.write(put("other", "in the same millisecond")).revision;
+    let later: Vec<_> = scene.changes(seen.position).changes.iter().map(|change| change.revision).collect();
+    assert_eq!(later, [next]);
+}
+
+#[test]
 fn a_watch_goes_on_from_every_position_while_changes_of_any_size_come_and_go() {
     let mut scene = Scene::new();
     // Revisions that are ahead of the clock are adjacent, so changes of different ages share rows.
