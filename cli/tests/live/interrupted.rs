@@ -14,7 +14,7 @@ fn an_interrupted_pub_counts_the_messages_that_may_be_stored() {
     let mut publisher = command.spawn().unwrap();
     let mut input = publisher.stdin.take().unwrap();
     writeln!(input, "first").unwrap();
-    until("the first line is stored", || (!node.ok("sub x --from earliest --until-end").is_empty()).then_some(()));
+    until("the first line is stored", || node.ok("sub x --from earliest --until-end").contains("first").then_some(()));
 
     // This is more than the pipe and the buffers hold, so some lines are under way when the write returns.
     node.stop();
