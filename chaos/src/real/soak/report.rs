@@ -26,7 +26,7 @@ const GROWTH_FROM: Duration = Duration::from_secs(30 * 60);
 /// Least share of the knee that must go on when twice the knee is offered.
 const OVERLOADED_MIN: f64 = 0.8;
 /// Largest permitted share of a core that an idle node uses.
-const IDLE_CORES_MAX: f64 = 0.02;
+const IDLE_PERCENT_MAX: f64 = 2.0;
 
 /// A round of held load.
 #[derive(Clone, Debug)]
@@ -120,7 +120,8 @@ impl SoakReport {
         let work = self.work_us();
         most("processor time for a message, likewise", later(work.iter().copied()), WORK_LATER_MAX);
         most("memory of a node, in MiB an hour", self.growth(), GROWTH_MAX);
-        most("cores of an idle node", self.idle_cores.iter().copied().reduce(f64::max), IDLE_CORES_MAX);
+        let idle_percent = self.idle_cores.iter().map(|cores| 100.0 * cores).reduce(f64::max);
+        most("percent of a core that an idle node uses", idle_percent, IDLE_PERCENT_MAX);
         if let Some(overloaded) = self.overloaded.filter(|overloaded| *overloaded < OVERLOADED_MIN) {
             missed.push(format!("overloaded: {overloaded:.2} of the capacity left, expected {OVERLOADED_MIN}"));
         }
