@@ -72,8 +72,12 @@ class Cluster:
         return time.monotonic() - begun
 
     def start_ctl(self, line: str, service: str = "") -> "subprocess.Popen[str]":
-        """Starts `unibusctl` as the admin, or as a service."""
-        command = [str(BIN / "unibusctl"), *line.split(), "--json"]
+        """Starts `unibusctl` as the admin, or as a service.
+
+        Real services have hosts of their own, so here they get only the processor time that the nodes leave.
+        """
+        priority = ["chrt", "--idle", "0"] if service else []
+        command = [*priority, str(BIN / "unibusctl"), *line.split(), "--json"]
         environment = self._environment | ({"UNIBUS_CREDENTIALS_FILE": f"{service}.credentials"} if service else {})
         client = subprocess.Popen(command, cwd=self._folder, env=environment, stdout=subprocess.PIPE, text=True)
         self._clients.append(client)
