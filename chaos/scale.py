@@ -119,6 +119,11 @@ class Cluster:
         runs = [self.ctl("bench latency --rate 200 --for 2s")["latency_us"]["p50"] for _ in range(3)]
         return float(statistics.median(runs)) / 1000
 
+    def bulk_seconds(self) -> float:
+        """The time for a million messages of 1 KiB in a new room, which is enough for a snapshot of every group."""
+        report = self.ctl("bench publish --size 1024 --publishers 8 --in-flight 128 --count 1000000")
+        return 1_000_000 / float(report["messages_per_second"])
+
 
 def report_of(ctl: "subprocess.Popen[str]") -> Any:
     output, _ = ctl.communicate()
@@ -148,6 +153,7 @@ def with_rooms(cluster: Cluster, count: int) -> Figures:
         "publish latency, ms": cluster.latency_ms(),
         "start, s": cluster.restart_seconds(),
         "memory after the start, MiB": cluster.memory_mib(),
+        "publishing 1 GiB, s": cluster.bulk_seconds(),
     }
 
 
