@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the figures of docs/reference/performance.md on this machine: three nodes, fsync on a majority, TLS, medians of five runs.
 
-Nothing else may run meanwhile. Uses the programs in target/release, or those in $BIN; takes about 15 minutes.
+Nothing else may run meanwhile. Uses the programs in target/release, or those in $BIN; takes about 30 minutes.
 
     chaos/figures.py [--runs N] [FIGURE]...    all figures, or those whose names contain one of the words
 """
