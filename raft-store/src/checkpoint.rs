@@ -22,7 +22,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::env::{Disk, Env, OpenMode, create_dir_durable, sleep, timeout};
 use crate::error::{StoreError, io_at};
 use crate::segment::FileOwner;
-use crate::snapshot::RowPages;
+use crate::snapshot::{RowPages, UnchangedFiles};
 use crate::space::is_full;
 use crate::tables::{CheckedRows, MARKER_KEY, Overlay, RowSum, Seal};
 use crate::tree::{DAMAGED, Tree, TreeWrite, Trees};
@@ -85,6 +85,8 @@ pub struct Current<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     marker: Marker,
+    /// The files of the last snapshot whose rows the tree still has.
+    pub(crate) unchanged: UnchangedFiles,
 }
 
 type TreeOf<E> = <<E as Env>::Trees as Trees>::Tree;
@@ -137,6 +139,7 @@ impl<E: Env> Checkpoints<E> {
         home.reserve(&current.tree, rows.bytes() as u64).await?;
         let named = (current.number, current.marker.name(), &marker);
         file::write(&home.env, &home.dir, home.owner, named, rows).await?;
+        rows.iter().for_each(|(key, _)| current.unchanged.note_change(key));
         let changed = rows.iter().map(|(key, value)| (key.clone(), value.cloned()));
         home.put(&current.tree, changed, &marker).await.map_err(|why| home.failed(why))?;
         current.marker = marker;
@@ -266,7 +269,7 @@ impl<E: Env> Home<E> {
         }
         let marker = Marker { sum, ..marker };
         self.put(&tree, std::iter::empty(), &marker).await.map_err(|why| self.failed(why))?;
-        Ok(Current { number, tree, marker })
+        Ok(Current { number, tree, marker, unchanged: UnchangedFiles::default() })
     }
 
     /// Makes a new tree the current one.

@@ -33,12 +33,14 @@ mod open;
 mod rows;
 mod spare;
 mod stage;
+mod unchanged;
 
 pub(crate) use files::ROWS_SUFFIX;
 pub use manifest::{Manifest, RowsFile};
 pub use open::Base;
 pub use rows::{PAGE_ROWS, RowPages, RowSource};
 pub(crate) use stage::{StagedFile, Staging};
+pub(crate) use unchanged::UnchangedFiles;
 pub use unibus_proto::stored::rows::RowPage;
 
 use files::{manifest_name, segments_of};
@@ -189,12 +191,22 @@ impl<E: Env> Snapshots<E> {
 
     /// Writes a snapshot of `rows`. The segments in its manifest must be durable already.
     pub async fn save(&self, manifest: Manifest, rows: &dyn RowSource) -> Result<SnapshotData, StoreError> {
+        self.save_changes(manifest, rows, &mut UnchangedFiles::default()).await
+    }
+
+    /// The same, but takes over the `unchanged` files of rows, and replaces them with those of the new snapshot.
+    pub(crate) async fn save_changes(
+        &self,
+        manifest: Manifest,
+        rows: &dyn RowSource,
+        unchanged: &mut UnchangedFiles,
+    ) -> Result<SnapshotData, StoreError> {
         let _changing = self.changing.lock().await;
         if let Some(current) = self.current().filter(|current| current.index() > manifest.index()) {
             // It was installed while this call waited.
             return Ok(current);
         }
-        match Box::pin(self.write(manifest, rows)).await {
+        match Box::pin(self.write(manifest, rows, unchanged)).await {
             Ok(data) => {
                 self.keep(data.clone(), horizon_of(rows).await.unwrap_or_default()).await?;
                 Ok(data)
@@ -210,8 +222,13 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    async fn write(&self, manifest: Manifest, rows: &dyn RowSource) -> Result<SnapshotData, StoreError> {
-        let files = rows::write(&self.env, &self.dir, self.owner, rows).await?;
+    async fn write(
+        &self,
+        manifest: Manifest,
+        rows: &dyn RowSource,
+        unchanged: &mut UnchangedFiles,
+    ) -> Result<SnapshotData, StoreError> {
+        let files = rows::write(&self.env, &self.dir, self.owner, rows, unchanged).await?;
         // The manifest must not exist before the files that it lists.
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
         let encoded = manifest::encode(self.owner, &manifest, &files);

@@ -53,6 +53,12 @@ impl RowSum {
         self.bytes += (key.len() + value.len()) as u64;
     }
 
+    /// The sum of these and other rows.
+    pub(crate) fn plus(mut self, other: Self) -> Self {
+        self.hash.add(other.hash);
+        Self { hash: self.hash, rows: self.rows + other.rows, bytes: self.bytes + other.bytes }
+    }
+
     fn subtract(&mut self, key: &[u8], value: &[u8]) {
         self.hash.subtract_row(key, value);
         self.rows -= 1;

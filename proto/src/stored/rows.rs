@@ -17,6 +17,10 @@ pub type RowPage = Vec<(Bytes, Bytes)>;
 
 /// Size from which on a file ends with the current block.
 pub const FILE_BYTES: u64 = 8 << 20;
+/// Size from which on a row can end a file.
+const FILE_BYTES_MIN: u64 = 512 << 10;
+/// Average distance between rows that end a file.
+const END_DISTANCE_BYTES: usize = 2 << 20;
 /// Size of the header, before the first block.
 pub const HEADER_BYTES: usize = 40;
 const BLOCK_BYTES: usize = 64 << 10;
@@ -48,6 +52,12 @@ pub fn check_header(owner: FileOwner, bytes: &[u8]) -> Result<(), String> {
         return Err(format!("format version {version}, newer than {VERSION}"));
     }
     Err("the header of another file, or an altered one".into())
+}
+
+/// True if a file that has `file_bytes` before the current block ends with this row. The rows choose the ends, so a
+/// change in one file seldom moves the ends of the following files, and those stay as they are.
+pub fn ends_file(file_bytes: u64, key: &[u8], value: &[u8]) -> bool {
+    file_bytes >= FILE_BYTES_MIN && crc32c::crc32c(key) as usize % END_DISTANCE_BYTES < key.len() + value.len()
 }
 
 /// Collects the rows of a block.

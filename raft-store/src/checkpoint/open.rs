@@ -94,7 +94,7 @@ impl<E: Env> Home<E> {
         } else if found != newest {
             return discard("its marker matches neither the newest checkpoint nor the previous one");
         }
-        let current = Current { number: file.tree, tree, marker: file.marker };
+        let current = Current { number: file.tree, tree, marker: file.marker, unchanged: Default::default() };
         if current.marker.sum.bytes <= self.config.check_bytes {
             self.verify(&current.tree, &current.marker).await.or_else(discard)?;
         }

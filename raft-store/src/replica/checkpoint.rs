@@ -133,7 +133,7 @@ impl<E: Env> Replica<E> {
     /// Writes a checkpoint and builds a snapshot from the tree, while `apply` continues. If nothing was
     /// applied since the newest snapshot, returns that one and deletes files that only older ones keep.
     pub(crate) async fn build_snapshot(&self, synced: &LogSynced) -> Result<SnapshotData, StoreError> {
-        let current = self.checkpoint(synced).await?;
+        let mut current = self.checkpoint(synced).await?;
         let Marker { meta, sum, segments } = current.marker().clone();
         if let Some(newest) = self.snapshots.current().filter(|newest| *newest.meta() == meta)
             && Box::pin(self.snapshots.shed(&newest)).await?
@@ -141,12 +141,12 @@ impl<E: Env> Replica<E> {
             return Ok(newest);
         }
         let rows = self.checkpoints.rows(&current);
-        let source = FrozenTree::new(rows, sum, self.damage.clone(), self.owner.group);
-        let mut manifest = Manifest { meta, state_hash: sum.hash, segments };
+        let mut source = FrozenTree { rows, expected: sum, damage: self.damage.clone(), group: self.owner.group };
         if mutants::is("snapshot-without-producers") {
-            manifest.state_hash = source.sum_of_kept()?.hash;
+            source.expected = source.sum_of_kept()?;
         }
-        self.snapshots.save(manifest, &source).await
+        let manifest = Manifest { meta, state_hash: source.expected.hash, segments };
+        self.snapshots.save_changes(manifest, &source, &mut current.unchanged).await
     }
 
     /// Waits for damage in the tree, then marks the tree so that the next start discards it, and reports the
@@ -215,34 +215,18 @@ impl<E: Env> Replica<E> {
     }
 }
 
-/// The rows of a tree that is held at a checkpoint. They are summed while they are read, so that a snapshot
-/// whose rows do not match the checkpoint's sum is never finished.
+/// The rows of a tree that is held at a checkpoint. A snapshot whose rows do not match the checkpoint's sum is
+/// never finished.
 struct FrozenTree {
     rows: CheckedRows,
     expected: RowSum,
-    found: parking_lot::Mutex<RowSum>,
     damage: Faults,
     group: unibus_proto::id::GroupId,
 }
 
 impl FrozenTree {
-    fn new(rows: CheckedRows, expected: RowSum, damage: Faults, group: unibus_proto::id::GroupId) -> Self {
-        Self { rows, expected, found: parking_lot::Mutex::default(), damage, group }
-    }
-
     fn page(&self, after: Option<&[u8]>, limit: usize) -> Result<RowPage, StoreError> {
-        let page = self.rows.page(after, limit).map_err(|error| self.failed(error.to_string()))?;
-        let mut found = self.found.lock();
-        if after.is_none() {
-            *found = RowSum::default();
-        }
-        page.iter().for_each(|(key, value)| found.add(key, value));
-        if page.len() < limit && *found != self.expected {
-            return Err(
-                self.failed(format!("its rows add up to {found:?}, but its marker records {:?}", self.expected))
-            );
-        }
-        Ok(page)
+        self.rows.page(after, limit).map_err(|error| self.failed(error.to_string()))
     }
 
     fn failed(&self, why: String) -> StoreError {
@@ -276,5 +260,12 @@ impl RowSource for FrozenTree {
             self.page(after, limit)
         };
         Box::pin(std::future::ready(page))
+    }
+
+    fn check(&self, sum: RowSum) -> Result<(), StoreError> {
+        if sum == self.expected {
+            return Ok(());
+        }
+        Err(self.failed(format!("its rows add up to {sum:?}, but its marker records {:?}", self.expected)))
     }
 }

@@ -8,6 +8,8 @@ use crate::env::{WatchReceiver, spawn, timeout};
 use crate::testing::{FREE_BYTES_FILE, TestEnv};
 use crate::types::log_id;
 
+mod unchanged_rows;
+
 const OWNER: FileOwner = FileOwner { cluster: ClusterId([7; 16]), group: GroupId(1) };
 /// Number of blank entries after which a checkpoint is due.
 const DUE_ENTRIES: u64 = 5;

@@ -8,10 +8,12 @@ use futures::future::BoxFuture;
 use unibus_proto::stored::rows::{self as block, BlockBuilder, FILE_BYTES, HEADER_BYTES, RowPage};
 
 use super::manifest::RowsFile;
+use super::unchanged::{UnchangedFiles, WrittenFile};
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::error::{Damage, StoreError, io_at};
-use crate::file_hash::{FileHasher, open_whole};
+use crate::file_hash::{self, FileHasher, open_whole};
 use crate::segment::FileOwner;
+use crate::tables::RowSum;
 
 /// Rows per page: enough for few pages, few enough to hold in memory.
 pub const PAGE_ROWS: usize = 1024;
@@ -22,32 +24,62 @@ const PIECE_BYTES: u64 = 1 << 20;
 pub trait RowSource: Send + Sync {
     /// Reads the first `limit` rows whose keys are greater than `after`. Empty after the last row.
     fn scan<'a>(&'a self, after: Option<&'a [u8]>, limit: usize) -> BoxFuture<'a, Result<RowPage, StoreError>>;
+
+    /// Judges the sum of all rows that the snapshot's files hold. After an error, the snapshot is not finished.
+    fn check(&self, _sum: RowSum) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
-/// Writes rows into files named after their hashes. They are durable once the directory is synced.
+/// Writes rows into files named after their hashes. They are durable once the directory is synced. Takes over the
+/// `unchanged` files that are still intact, and replaces those with the files of this snapshot.
 pub(super) async fn write<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
     rows: &dyn RowSource,
+    unchanged: &mut UnchangedFiles,
 ) -> Result<Vec<RowsFile>, StoreError> {
     let mut writer = RowsWriter { env, dir, owner, done: vec![], open: None, block: BlockBuilder::default() };
-    let mut last: Option<Bytes> = None;
     loop {
-        let page = rows.scan(last.as_deref(), PAGE_ROWS).await?;
-        let Some((key, _)) = page.last() else { return writer.finish().await };
-        last = Some(key.clone());
+        // Between two files, the next row tells whether an unchanged file follows.
+        let limit = if writer.open.is_some() { PAGE_ROWS } else { 1 };
+        let page = rows.scan(writer.last_key(), limit).await?;
+        if page.is_empty() {
+            break;
+        }
         for (key, value) in &page {
+            if writer.open.is_none()
+                && let Some(written) = unchanged.starting_at(key)
+                && is_intact(env, dir, &written.file).await
+            {
+                writer.done.push(written.clone());
+                break;
+            }
             writer.push(key, value).await?;
         }
     }
+    // A file that ends only because the rows do is left out, since it would take later rows.
+    let ended = UnchangedFiles::of(&writer.done);
+    writer.end_file().await?;
+    rows.check(writer.done.iter().fold(RowSum::default(), |sum, written| sum.plus(written.sum)))?;
+    *unchanged = ended;
+    Ok(writer.done.into_iter().map(|written| written.file).collect())
+}
+
+/// True if the file can be read and has its hash. Any other file is written again.
+async fn is_intact<E: Env>(env: &E, dir: &Path, expected: &RowsFile) -> bool {
+    let length = expected.sum.length;
+    let Ok(file) = open_whole(env, &dir.join(expected.name()), length).await else { return false };
+    let mut hasher = FileHasher::default();
+    file_hash::read(&mut hasher, &file, length).await.is_ok() && hasher.sum() == expected.sum
 }
 
 struct RowsWriter<'a, E: Env> {
     env: &'a E,
     dir: &'a Path,
     owner: FileOwner,
-    done: Vec<RowsFile>,
+    done: Vec<WrittenFile>,
     open: Option<OpenRows<<E::Disk as Disk>::File>>,
     block: BlockBuilder,
 }
@@ -57,7 +89,8 @@ struct OpenRows<F> {
     file: F,
     path: PathBuf,
     first_key: Bytes,
-    rows: u64,
+    last_key: Bytes,
+    sum: RowSum,
     hasher: FileHasher,
 }
 
@@ -71,45 +104,57 @@ impl<F: DiskFile> OpenRows<F> {
         self.file.writeback(at, length).await.ok();
         Ok(())
     }
+
+    async fn put_block(&mut self, block: &mut BlockBuilder, owner: FileOwner) -> Result<(), StoreError> {
+        self.put(block.take(owner, self.hasher.length())).await
+    }
 }
 
 impl<E: Env> RowsWriter<'_, E> {
-    async fn push(&mut self, key: &Bytes, value: &Bytes) -> Result<(), StoreError> {
-        if self.open.is_none() {
-            let path = self.dir.join(format!("rows-{}.tmp", self.done.len()));
-            let file = self.env.disk().open(&path, OpenMode::Truncate).await.map_err(io_at("create", &path))?;
-            let mut open = OpenRows { file, path, first_key: key.clone(), rows: 0, hasher: FileHasher::default() };
-            open.put(block::header(self.owner)).await?;
-            self.open = Some(open);
-        }
-        self.block.push(key, value);
-        if self.block.is_full() { self.end_block().await } else { Ok(()) }
+    fn last_key(&self) -> Option<&[u8]> {
+        let open = self.open.as_ref().map(|open| &open.last_key[..]);
+        open.or_else(|| self.done.last().map(|written| &written.last_key[..]))
     }
 
-    async fn end_block(&mut self) -> Result<(), StoreError> {
-        let Some(open) = &mut self.open else { return Ok(()) };
-        if self.block.rows() > 0 {
-            open.rows += u64::from(self.block.rows());
-            open.put(self.block.take(self.owner, open.hasher.length())).await?;
+    async fn push(&mut self, key: &Bytes, value: &Bytes) -> Result<(), StoreError> {
+        let open = match self.open.take() {
+            Some(open) => open,
+            None => self.begin_file(key).await?,
+        };
+        let open = self.open.insert(open);
+        self.block.push(key, value);
+        open.sum.add(key, value);
+        open.last_key = key.clone();
+        let is_last = block::ends_file(open.hasher.length(), key, value);
+        if self.block.is_full() {
+            open.put_block(&mut self.block, self.owner).await?;
         }
-        if open.hasher.length() >= FILE_BYTES { self.end_file().await } else { Ok(()) }
+        if is_last || open.hasher.length() >= FILE_BYTES { self.end_file().await } else { Ok(()) }
+    }
+
+    async fn begin_file(&self, key: &Bytes) -> Result<OpenRows<<E::Disk as Disk>::File>, StoreError> {
+        let path = self.dir.join(format!("rows-{}.tmp", self.done.len()));
+        let file = self.env.disk().open(&path, OpenMode::Truncate).await.map_err(io_at("create", &path))?;
+        let (first_key, last_key) = (key.clone(), key.clone());
+        let mut open =
+            OpenRows { file, path, first_key, last_key, sum: RowSum::default(), hasher: FileHasher::default() };
+        open.put(block::header(self.owner)).await?;
+        Ok(open)
     }
 
     async fn end_file(&mut self) -> Result<(), StoreError> {
-        let Some(OpenRows { file, path, first_key, rows, hasher }) = self.open.take() else { return Ok(()) };
+        let Some(mut open) = self.open.take() else { return Ok(()) };
+        if self.block.rows() > 0 {
+            open.put_block(&mut self.block, self.owner).await?;
+        }
+        let OpenRows { file, path, first_key, last_key, sum, hasher } = open;
         // A failed sync loses only this file, which is written again and never synced again.
         file.sync_data().await.map_err(io_at("sync", &path))?;
-        let file = RowsFile { first_key, rows, sum: hasher.sum() };
+        let file = RowsFile { first_key, rows: sum.rows, sum: hasher.sum() };
         let to = self.dir.join(file.name());
         self.env.disk().rename(&path, &to).await.map_err(io_at("rename", &to))?;
-        self.done.push(file);
+        self.done.push(WrittenFile { file, last_key, sum });
         Ok(())
-    }
-
-    async fn finish(mut self) -> Result<Vec<RowsFile>, StoreError> {
-        self.end_block().await?;
-        self.end_file().await?;
-        Ok(self.done)
     }
 }
 

@@ -213,7 +213,8 @@ async fn every_cut_and_many_flips_are_noticed() {
 /// The expected bytes of a file of rows of the snapshot at 0.
 async fn rows_bytes(file: &RowsFile) -> Vec<u8> {
     let dir = tempfile::tempdir().expect("tempdir");
-    let files = rows::write(&TestEnv::new(1), dir.path(), OWNER, &rows(0)).await.expect("writes");
+    let files =
+        rows::write(&TestEnv::new(1), dir.path(), OWNER, &rows(0), &mut Default::default()).await.expect("writes");
     assert_eq!(files, std::slice::from_ref(file));
     fs::read(dir.path().join(file.name())).expect("reads")
 }
@@ -369,8 +370,9 @@ proptest! {
         runtime.block_on(async {
             let env = TestEnv::new(1);
             let (one, two) = (tempfile::tempdir().expect("tempdir"), tempfile::tempdir().expect("tempdir"));
-            let files = rows::write(&env, one.path(), OWNER, &rows).await.expect("writes");
-            let again = rows::write(&env, two.path(), OWNER, &OneByOne(rows.clone())).await.expect("writes");
+            let files = rows::write(&env, one.path(), OWNER, &rows, &mut Default::default()).await.expect("writes");
+            let single = OneByOne(rows.clone());
+            let again = rows::write(&env, two.path(), OWNER, &single, &mut Default::default()).await.expect("writes");
             prop_assert_eq!(&files, &again, "pages of the source do not matter");
             prop_assert!(files.iter().all(|file| file.sum.length < block::FILE_BYTES + (1 << 20)));
             let placed = files.iter().map(|file| (file.clone(), one.path().join(file.name())));

@@ -19,8 +19,13 @@ impl StateHash {
 
     /// Adds a row.
     pub fn add_row(&mut self, key: &[u8], value: &[u8]) {
+        self.add(Self(row_hash(key, value)));
+    }
+
+    /// Adds the hash of other rows.
+    pub(super) fn add(&mut self, other: Self) {
         let mut carry = 0u16;
-        for (digit, add) in self.0.iter_mut().zip(row_hash(key, value)) {
+        for (digit, add) in self.0.iter_mut().zip(other.0) {
             carry += u16::from(*digit) + u16::from(add);
             *digit = carry as u8;
             carry >>= 8;
