@@ -56,7 +56,9 @@ impl RowSum {
     /// The sum of these and other rows.
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.hash.add(other.hash);
-        Self { hash: self.hash, rows: self.rows + other.rows, bytes: self.bytes + other.bytes }
+        self.rows += other.rows;
+        self.bytes += other.bytes;
+        self
     }
 
     fn subtract(&mut self, key: &[u8], value: &[u8]) {

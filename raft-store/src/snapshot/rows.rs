@@ -135,7 +135,8 @@ impl<E: Env> RowsWriter<'_, E> {
     async fn begin_file(&self, key: &Bytes) -> Result<OpenRows<<E::Disk as Disk>::File>, StoreError> {
         let path = self.dir.join(format!("rows-{}.tmp", self.done.len()));
         let file = self.env.disk().open(&path, OpenMode::Truncate).await.map_err(io_at("create", &path))?;
-        let (first_key, last_key) = (key.clone(), key.clone());
+        let first_key = key.clone();
+        let last_key = key.clone();
         let mut open =
             OpenRows { file, path, first_key, last_key, sum: RowSum::default(), hasher: FileHasher::default() };
         open.put(block::header(self.owner)).await?;

@@ -65,7 +65,8 @@ async fn a_new_row_leaves_the_files_before_and_after_it_unwritten() {
 #[tokio::test]
 async fn changes_at_the_ends_of_files_give_the_snapshot_of_a_replica_that_writes_all() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (often, once) = (replica(&dir.path().join("1")).await, replica(&dir.path().join("2")).await);
+    let often = replica(&dir.path().join("1")).await;
+    let once = replica(&dir.path().join("2")).await;
     let mut latest = snapshot_after(&often, 1, &many_rows()).await;
     change(&once, 1, &many_rows());
 
@@ -89,7 +90,8 @@ async fn an_unchanged_file_that_is_damaged_or_missing_is_written_again() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = replica(dir.path()).await;
     let first = snapshot_after(&replica, 1, &many_rows()).await;
-    let (damaged, missing) = (&first.rows[1].1, &first.rows[2].1);
+    let damaged = &first.rows[1].1;
+    let missing = &first.rows[2].1;
     let read = || [damaged, missing].map(|path| fs::read(path).expect("read"));
     let whole = read();
     let mut flipped = whole[0].clone();
