@@ -90,7 +90,7 @@ fn invalid(message: impl Into<String>) -> Error {
 }
 
 fn closed() -> Error {
-    invalid("the connection is closed; connect again")
+    invalid("the connection is closed")
 }
 
 /// Awaits work, and turns its panic into an error.

@@ -10,10 +10,12 @@ use unibus_client::proto::code::{Outcome, Retry};
 use unibus_client::state::StateError;
 use unibus_client::{Error, Position, Received};
 
-use super::Outbox;
+use super::{Outbox, closed};
 
 /// Bytes before a frame's JSON: the call's id, the kind, and the lengths of the JSON and of the body.
 const HEAD_BYTES: usize = 20;
+/// The hosts give the same advice for the calls that they refuse themselves.
+const REMEDY_OF_CLOSED: &str = "connect again, or close the bus only after its last call";
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -100,12 +102,13 @@ impl Replies {
 
 /// An error with the answers that it gives.
 pub fn describe_error(error: &Error) -> Value {
+    let remedy = if *error == closed() { Some(REMEDY_OF_CLOSED) } else { error.remedy() };
     json!({
         "code": error.code.as_str(),
         "message": error.message,
         "retry": error.retry().as_str(),
         "happened": error.happened().as_str(),
-        "remedy": error.remedy(),
+        "remedy": remedy,
         "refusal": error.refusal().map(Refusal::as_str),
     })
 }
@@ -173,5 +176,33 @@ impl<'a> Described<'a> {
     /// Adds the position of a stored message.
     pub fn at(self, position: Option<Position>) -> Self {
         Self { position: position.map(|position| position.to_string()), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::engine::Engine;
+
+    fn result_of(engine: &Engine, request: &Value) -> Value {
+        engine.submit(1, request.to_string().as_bytes(), Bytes::new());
+        let mut result = Value::Null;
+        engine.outbox().take(usize::MAX, Duration::from_secs(20), |frame| {
+            result = serde_json::from_slice(&frame[HEAD_BYTES..]).unwrap();
+        });
+        result
+    }
+
+    #[test]
+    fn a_call_that_close_has_overtaken_is_told_to_connect_again() {
+        let engine = Engine::start(Outbox::new(|| {}).unwrap()).unwrap();
+        assert_eq!(result_of(&engine, &json!({ "op": "close", "timeout_ms": 100 })), json!({}));
+
+        let failure = result_of(&engine, &json!({ "op": "list_rooms" }));
+
+        assert_eq!([&failure["code"], &failure["happened"]], ["INVALID", "none"]);
+        assert!(failure["remedy"].as_str().is_some_and(|remedy| remedy.contains("connect again")), "{failure}");
     }
 }
