@@ -21,6 +21,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use crate::env::{Disk, Env, OpenMode, create_dir_durable, sleep, timeout};
 use crate::error::{StoreError, io_at};
+use crate::mutants;
 use crate::segment::FileOwner;
 use crate::snapshot::{RowPages, UnchangedFiles};
 use crate::space::is_full;
@@ -139,7 +140,9 @@ impl<E: Env> Checkpoints<E> {
         home.reserve(&current.tree, rows.bytes() as u64).await?;
         let named = (current.number, current.marker.name(), &marker);
         file::write(&home.env, &home.dir, home.owner, named, rows).await?;
-        rows.iter().for_each(|(key, _)| current.unchanged.note_change(key));
+        if !mutants::is("changed-rows-unnoticed") {
+            rows.iter().for_each(|(key, _)| current.unchanged.note_change(key));
+        }
         let changed = rows.iter().map(|(key, value)| (key.clone(), value.cloned()));
         home.put(&current.tree, changed, &marker).await.map_err(|why| home.failed(why))?;
         current.marker = marker;

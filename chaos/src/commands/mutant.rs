@@ -20,6 +20,8 @@ pub enum Mutant {
     FollowerSkipsAnEntry,
     /// Snapshots lack the producers.
     SnapshotWithoutProducers,
+    /// A snapshot takes over files of rows that have changed since the last one.
+    ChangedRowsUnnoticed,
     /// `apply` iterates over a hash table with random keys.
     HashOrderInApply,
     /// A row holds a value that differs between replicas.

@@ -6,7 +6,7 @@
 //! row                key length, value length, key, value
 //! ```
 //! A block's CRC-32C also covers cluster, group and offset. The ends of blocks and files depend only on the
-//! rows, so replicas write identical files.
+//! rows and the settings, so replicas write identical files.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -17,10 +17,8 @@ pub type RowPage = Vec<(Bytes, Bytes)>;
 
 /// Size from which on a file ends with the current block.
 pub const FILE_BYTES: u64 = 8 << 20;
-/// Size from which on a row can end a file.
-const FILE_BYTES_MIN: u64 = 512 << 10;
-/// Average distance between rows that end a file.
-const END_DISTANCE_BYTES: usize = 2 << 20;
+/// Average distance between rows that end a file, in a snapshot of many rows.
+pub const END_DISTANCE_BYTES: u64 = 2 << 20;
 /// Size of the header, before the first block.
 pub const HEADER_BYTES: usize = 40;
 const BLOCK_BYTES: usize = 64 << 10;
@@ -54,10 +52,10 @@ pub fn check_header(owner: FileOwner, bytes: &[u8]) -> Result<(), String> {
     Err("the header of another file, or an altered one".into())
 }
 
-/// True if a file that has `file_bytes` before the current block ends with this row. The rows choose the ends, so a
-/// change in one file seldom moves the ends of the following files, and those stay as they are.
-pub fn ends_file(file_bytes: u64, key: &[u8], value: &[u8]) -> bool {
-    file_bytes >= FILE_BYTES_MIN && crc32c::crc32c(key) as usize % END_DISTANCE_BYTES < key.len() + value.len()
+/// True if a file with `row_bytes` ends with this row, as one row in `distance` bytes does. The rows choose the ends, so
+/// a change in one file seldom moves the ends of the following files, and those stay as they are.
+pub fn ends_file(row_bytes: u64, distance: u64, key: &[u8], value: &[u8]) -> bool {
+    row_bytes >= distance / 4 && u64::from(crc32c::crc32c(key)) % distance < (key.len() + value.len()) as u64
 }
 
 /// Collects the rows of a block.

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use futures::future::BoxFuture;
 use tokio::sync::MutexGuard;
 use unibus_machine::key::ordinal;
+use unibus_proto::stored::rows::END_DISTANCE_BYTES;
 
 use super::{LogSynced, Replica, ReplicaConfig, State};
 use crate::checkpoint::{Checkpoints, Current, Marker};
@@ -27,6 +28,8 @@ use crate::watched::WatchReceiverOf;
 const RETRY: std::time::Duration = std::time::Duration::from_secs(5);
 /// Interval at which `apply` checks that the checkpoint which it waits for can come.
 const STUCK_CHECK: std::time::Duration = std::time::Duration::from_secs(1);
+/// A snapshot has about this many files of rows before their size reaches its maximum.
+const SMALL_FILES_MAX: u64 = 8;
 
 /// An overlay that is sealed but not yet in the tree.
 #[derive(Clone)]
@@ -141,7 +144,13 @@ impl<E: Env> Replica<E> {
             return Ok(newest);
         }
         let rows = self.checkpoints.rows(&current);
-        let mut source = FrozenTree { rows, expected: sum, damage: self.damage.clone(), group: self.owner.group };
+        let mut source = FrozenTree {
+            rows,
+            expected: sum,
+            log_bytes: self.config.snapshot_log_bytes,
+            damage: self.damage.clone(),
+            group: self.owner.group,
+        };
         if mutants::is("snapshot-without-producers") {
             source.expected = source.sum_of_kept()?;
         }
@@ -220,6 +229,8 @@ impl<E: Env> Replica<E> {
 struct FrozenTree {
     rows: CheckedRows,
     expected: RowSum,
+    /// The least log between two snapshots.
+    log_bytes: u64,
     damage: Faults,
     group: unibus_proto::id::GroupId,
 }
@@ -260,6 +271,12 @@ impl RowSource for FrozenTree {
             self.page(after, limit)
         };
         Box::pin(std::future::ready(page))
+    }
+
+    /// Frequent snapshots have smaller files, so that they too rewrite little, but never many small ones.
+    fn end_distance(&self) -> u64 {
+        let bytes = self.log_bytes.max(self.expected.bytes.next_power_of_two());
+        (bytes / SMALL_FILES_MAX).clamp(1, END_DISTANCE_BYTES)
     }
 
     fn check(&self, sum: RowSum) -> Result<(), StoreError> {

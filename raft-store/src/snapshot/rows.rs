@@ -25,6 +25,11 @@ pub trait RowSource: Send + Sync {
     /// Reads the first `limit` rows whose keys are greater than `after`. Empty after the last row.
     fn scan<'a>(&'a self, after: Option<&'a [u8]>, limit: usize) -> BoxFuture<'a, Result<RowPage, StoreError>>;
 
+    /// The average distance between rows that end a file, in bytes. Never 0.
+    fn end_distance(&self) -> u64 {
+        block::END_DISTANCE_BYTES
+    }
+
     /// Judges the sum of all rows that the snapshot's files hold. After an error, the snapshot is not finished.
     fn check(&self, _sum: RowSum) -> Result<(), StoreError> {
         Ok(())
@@ -40,7 +45,9 @@ pub(super) async fn write<E: Env>(
     rows: &dyn RowSource,
     unchanged: &mut UnchangedFiles,
 ) -> Result<Vec<RowsFile>, StoreError> {
-    let mut writer = RowsWriter { env, dir, owner, done: vec![], open: None, block: BlockBuilder::default() };
+    let end_distance = rows.end_distance();
+    let mut writer =
+        RowsWriter { env, dir, owner, end_distance, done: vec![], open: None, block: BlockBuilder::default() };
     loop {
         // Between two files, the next row tells whether an unchanged file follows.
         let limit = if writer.open.is_some() { PAGE_ROWS } else { 1 };
@@ -50,7 +57,7 @@ pub(super) async fn write<E: Env>(
         }
         for (key, value) in &page {
             if writer.open.is_none()
-                && let Some(written) = unchanged.starting_at(key)
+                && let Some(written) = unchanged.starting_at(key, end_distance)
                 && is_intact(env, dir, &written.file).await
             {
                 writer.done.push(written.clone());
@@ -60,7 +67,7 @@ pub(super) async fn write<E: Env>(
         }
     }
     // A file that ends only because the rows do is left out, since it would take later rows.
-    let ended = UnchangedFiles::of(&writer.done);
+    let ended = UnchangedFiles::of(&writer.done, end_distance);
     writer.end_file().await?;
     rows.check(writer.done.iter().fold(RowSum::default(), |sum, written| sum.plus(written.sum)))?;
     *unchanged = ended;
@@ -79,6 +86,7 @@ struct RowsWriter<'a, E: Env> {
     env: &'a E,
     dir: &'a Path,
     owner: FileOwner,
+    end_distance: u64,
     done: Vec<WrittenFile>,
     open: Option<OpenRows<<E::Disk as Disk>::File>>,
     block: BlockBuilder,
@@ -125,7 +133,7 @@ impl<E: Env> RowsWriter<'_, E> {
         self.block.push(key, value);
         open.sum.add(key, value);
         open.last_key = key.clone();
-        let is_last = block::ends_file(open.hasher.length(), key, value);
+        let is_last = block::ends_file(open.sum.bytes, self.end_distance, key, value);
         if self.block.is_full() {
             open.put_block(&mut self.block, self.owner).await?;
         }

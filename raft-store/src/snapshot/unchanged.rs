@@ -20,12 +20,15 @@ pub(super) struct WrittenFile {
 /// Files between whose first and last key no row has changed since they were written.
 #[derive(Default)]
 pub struct UnchangedFiles {
+    /// The distance by which the ends of the files were chosen.
+    end_distance: u64,
     by_first_key: BTreeMap<Bytes, WrittenFile>,
 }
 
 impl UnchangedFiles {
-    pub(super) fn of(files: &[WrittenFile]) -> Self {
-        Self { by_first_key: files.iter().map(|written| (written.file.first_key.clone(), written.clone())).collect() }
+    pub(super) fn of(files: &[WrittenFile], end_distance: u64) -> Self {
+        let by_first_key = files.iter().map(|written| (written.file.first_key.clone(), written.clone())).collect();
+        Self { end_distance, by_first_key }
     }
 
     /// Forgets the file into which a row belongs that is added, changed or removed.
@@ -37,7 +40,8 @@ impl UnchangedFiles {
         }
     }
 
-    pub(super) fn starting_at(&self, key: &[u8]) -> Option<&WrittenFile> {
-        self.by_first_key.get(key)
+    /// The file that a writer with this distance would write from the row `key` on.
+    pub(super) fn starting_at(&self, key: &[u8], end_distance: u64) -> Option<&WrittenFile> {
+        self.by_first_key.get(key).filter(|_| end_distance == self.end_distance)
     }
 }

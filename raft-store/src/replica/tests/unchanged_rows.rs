@@ -102,3 +102,17 @@ async fn an_unchanged_file_that_is_damaged_or_missing_is_written_again() {
     snapshot_after(&replica, 2, &[]).await;
     assert!(read() == whole);
 }
+
+#[tokio::test]
+async fn a_snapshot_that_takes_over_an_outdated_file_is_not_finished() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let replica = replica(dir.path()).await;
+    let first = snapshot_after(&replica, 1, &many_rows()).await;
+    let outdated = std::mem::take(&mut replica.checkpoints.hold().await.unchanged);
+    change(&replica, 2, &[(number(&first.rows[1].0.first_key), Some(1))]);
+    replica.checkpoint(&synced()).await.expect("written").unchanged = outdated;
+
+    let refusal = replica.build_snapshot(&synced()).await.map(drop).expect_err("the rows differ from the checkpoint's");
+    assert!(refusal.to_string().contains("its rows add up to"), "{refusal}");
+    assert_eq!(replica.snapshots.current().expect("the first snapshot").encoded, first.encoded);
+}
