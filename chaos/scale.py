@@ -62,7 +62,7 @@ class Cluster:
             client.kill()
             client.wait()
         self._dev.send_signal(signal.SIGINT)
-        self._dev.communicate()
+        self._dev.wait()
 
     def restart_seconds(self) -> float:
         """Stops all nodes, and returns the time from their start until they are ready."""

@@ -31,6 +31,9 @@ pub trait Probe: Send + Sync + 'static {
     fn sample(&self) -> BoxFuture<'_, Sample>;
 }
 
+/// The reason why a node without a probe is not ready.
+pub(crate) const STARTING: &str = "starting: reading the data directory";
+
 /// The probe of a node, set once it can answer; until then the node is starting.
 #[derive(Clone, Default)]
 pub struct Probed(Arc<OnceLock<Box<dyn Probe>>>);
@@ -42,7 +45,7 @@ impl Probed {
     }
 
     fn not_ready(&self) -> Vec<String> {
-        self.0.get().map_or_else(|| vec!["starting: reading the data directory".into()], |probe| probe.not_ready())
+        self.0.get().map_or_else(|| vec![STARTING.into()], |probe| probe.not_ready())
     }
 }
 

@@ -20,6 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::args::Dev;
+use crate::api::admin::STARTING;
 use crate::env::SystemRng;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::plan::{self, ClusterFile, Host, Tuning};
@@ -27,7 +28,7 @@ use child::Child;
 use first_steps::Unibusctl;
 use loopback::{LOOPBACK, Ports};
 
-/// Time limit until all nodes are ready; a debug build on a busy machine is slow.
+/// Time limit until all nodes are ready, once they have read their data; a debug build on a busy machine is slow.
 const READY_PATIENCE: Duration = Duration::from_secs(60);
 /// Time after which the missing nodes are printed.
 const READY_USUAL: Duration = Duration::from_secs(5);
@@ -75,7 +76,7 @@ async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> 
 
 async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> Result<(), String> {
     let begun = Instant::now();
-    let outside = wait_until_ready(children).await?;
+    let outside = wait_until_ready(async || look(children).await).await?;
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure(dir, &inside).await?;
@@ -94,18 +95,25 @@ async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> R
 
 /// Waits for the nodes that take part in the cluster. Returns the others with the reason: they were removed, or no
 /// admin has admitted them yet.
-async fn wait_until_ready(children: &mut [Child]) -> Result<BTreeMap<String, String>, String> {
+async fn wait_until_ready(
+    mut look: impl AsyncFnMut() -> Result<Looked, String>,
+) -> Result<BTreeMap<String, String>, String> {
     let begun = Instant::now();
+    let mut last_reading = begun;
     let mut told = false;
     loop {
-        let (members, waiting) = look(children).await?;
+        let (members, waiting) = look().await?;
         if !members.is_empty() && !waiting.keys().any(|name| members.contains(name)) {
             return Ok(waiting);
         }
         let say = |(name, why): (&String, &String)| format!("\n  {name}: {}", why.trim().replace('\n', "; "));
         let missing: String = waiting.iter().map(say).collect();
-        if begun.elapsed() > READY_PATIENCE {
-            return Err(format!("not ready after {} s:{missing}", READY_PATIENCE.as_secs()));
+        // Reading takes as long as the data is large.
+        if waiting.values().any(|why| why.contains(STARTING)) {
+            last_reading = Instant::now();
+        }
+        if last_reading.elapsed() > READY_PATIENCE {
+            return Err(format!("not ready after {} s:{missing}", begun.elapsed().as_secs()));
         }
         if begun.elapsed() > READY_USUAL && !told {
             told = true;
@@ -116,7 +124,9 @@ async fn wait_until_ready(children: &mut [Child]) -> Result<BTreeMap<String, Str
 }
 
 /// The nodes that take part according to those that are ready, and the reasons why the others are not ready.
-async fn look(children: &mut [Child]) -> Result<(BTreeSet<String>, BTreeMap<String, String>), String> {
+type Looked = (BTreeSet<String>, BTreeMap<String, String>);
+
+async fn look(children: &mut [Child]) -> Result<Looked, String> {
     let names: Vec<String> = children.iter().map(|child| child.name().to_owned()).collect();
     let (mut members, mut waiting) = (BTreeSet::new(), BTreeMap::new());
     for child in children {
@@ -240,5 +250,21 @@ impl Stop {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_limit_begins_when_the_nodes_have_read_their_data() {
+        let begun = Instant::now();
+        let look = async || {
+            let why = if begun.elapsed() < Duration::from_secs(100) { STARTING } else { "no leader" };
+            Ok((BTreeSet::new(), BTreeMap::from([("n1".into(), why.into())])))
+        };
+
+        assert_eq!(wait_until_ready(look).await, Err("not ready after 160 s:\n  n1: no leader".into()));
     }
 }
