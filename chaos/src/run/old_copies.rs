@@ -25,7 +25,7 @@ const WAIT_MAX: Duration = Duration::from_secs(25);
 
 impl Run {
     /// Copies the directories of nodes, waits for `age`, and restarts one node after another with its copy. False if no
-    /// target could be resolved.
+    /// target could be resolved, or the nodes have not recovered from a power cut.
     ///
     /// The clients are cut off meanwhile: what is acknowledged after a node was set back may be undone by the operator
     /// who chooses between two histories, and that is no fault of the nodes.
@@ -33,8 +33,14 @@ impl Run {
         let cluster = &self.cluster;
         let copy = |id: NodeId| Some((id, cluster.disk(id)?.copy()));
         let copies: Vec<_> = targets.iter().filter_map(|target| copy(cluster.resolve(*target)?)).collect();
+        let power_cuts = cluster.power_cuts();
         SimRuntime::sleep(age).await;
         for (id, old) in &copies {
+            // A node that has lost power may not know which of its entries are committed until it has a leader again.
+            // Meanwhile it cannot tell that a copy lacks them (docs/operating/failures.md).
+            if cluster.power_cuts() > power_cuts && cluster.wait_ready(WAIT_MAX).await.is_err() {
+                return false;
+            }
             self.cut_clients(true);
             let start = self.start_with(*id, old.clone()).await;
             self.handle.note(&format!("n{id} was set back by {age:?}: {:?}", start.outcome));

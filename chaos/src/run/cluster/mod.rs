@@ -53,6 +53,7 @@ struct State {
     slots: BTreeMap<NodeId, Slot>,
     /// Unexpected exits and refused starts, one line each.
     exits: Vec<String>,
+    power_cuts: u64,
 }
 
 impl Slot {
@@ -112,7 +113,7 @@ impl Cluster {
         let nodes = keys.iter().map(|(id, key)| plan_node(*id, key));
         let planned = Planned { cluster: ClusterId(cluster), shards: plan.shards, nodes: nodes.collect() };
         let slot = |(id, key): (NodeId, SigningKey)| (id, Slot::blank(plan.seed, plan.sync_nanos, id, key));
-        let state = State { slots: keys.into_iter().map(slot).collect(), exits: Vec::new() };
+        let state = State { slots: keys.into_iter().map(slot).collect(), exits: Vec::new(), power_cuts: 0 };
         let hub = Hub::new(plan.seed);
         hub.set_timing(plan.link);
         for timed in &plan.faults {
@@ -324,7 +325,13 @@ impl Cluster {
         listeners.close(&client_address(id));
         handle.kill(running.domain);
         drop(running);
+        self.lock().power_cuts += u64::from(power);
         if power { disk.cut_power() } else { disk.release_locks() }
+    }
+
+    /// The number of times that a running node has lost power.
+    pub fn power_cuts(&self) -> u64 {
+        self.lock().power_cuts
     }
 
     /// Pauses a node's process. Returns what [`Self::resume`] needs, or `None` if the node is down.
