@@ -131,7 +131,7 @@ impl<E: Env> GroupLog<E> {
     pub fn purge(&self, id: LogId) -> io::Result<()> {
         self.shared.check()?;
         let mut index = lock(&self.group.index);
-        if index.purged().is_some_and(|purged| purged.index >= id.index) {
+        if index.has_purged(id) {
             return Ok(());
         }
         index.purge(id);
@@ -142,7 +142,7 @@ impl<E: Env> GroupLog<E> {
     /// lie beyond the last entry, and uncommitted entries in its place are removed.
     pub async fn begin_after(&self, base: Option<LogId>) -> io::Result<()> {
         let purged = self.state().purged;
-        let Some(base) = base.filter(|base| purged.is_none_or(|purged| purged.index < base.index)) else {
+        let Some(base) = base.filter(|base| !lock(&self.group.index).has_purged(*base)) else {
             return Ok(());
         };
         if self.key_log_ids(base.index, base.index) == [base] {

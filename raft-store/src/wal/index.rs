@@ -228,9 +228,15 @@ impl Index {
         self.epoch += 1;
     }
 
+    /// True if the log begins after `id` or later. The repair of a damaged entry that was never committed can leave
+    /// another leader's entry at the index of `id`, and that does not count.
+    pub fn has_purged(&self, id: LogId) -> bool {
+        self.purged.is_some_and(|purged| purged.index > id.index || purged == id)
+    }
+
     /// Removes the entries up to `id`, which may lie beyond the last one.
     pub fn purge(&mut self, id: LogId) {
-        if self.purged.is_some_and(|purged| purged.index >= id.index) {
+        if self.has_purged(id) {
             return;
         }
         let first = id.index + 1;

@@ -200,6 +200,25 @@ async fn large_files_that_are_not_kept_go_one_after_the_other_a_bit_at_a_time() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_state_replaces_the_log_that_begins_after_another_entry_at_its_index() {
+    let (env, wal) = fresh(&small()).await;
+    let log = wal.group(GroupId(1));
+    for index in 0..5 {
+        append(&log, index, 1, 100).await.expect("written");
+    }
+    log.purge(log_id(1, NodeId(1), 2)).expect("queued");
+    let base = Some(log_id(2, NodeId(3), 2));
+
+    log.begin_after(base).await.expect("written");
+
+    assert_eq!([log.state().purged, log.state().last], [base, base]);
+    drop((log, wal));
+    env.disk().crash();
+    let state = open(&env, &small()).await.expect("opens").group(GroupId(1)).state();
+    assert_eq!([state.purged, state.last], [base, base]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_power_cut_while_a_file_is_removed_does_not_matter() {
     let config = WalConfig { file_bytes: 4 << 20, spare_files: 0, kept_files: 0, ..WalConfig::default() };
     let (env, wal) = fresh(&config).await;
