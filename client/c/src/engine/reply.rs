@@ -14,7 +14,7 @@ use super::{Outbox, closed};
 
 /// Bytes before a frame's JSON: the call's id, the kind, and the lengths of the JSON and of the body.
 const HEAD_BYTES: usize = 20;
-/// The hosts give the same advice for the calls that they refuse themselves.
+/// Advice for a call after `close`. The SDK has none, because only the engine refuses such calls.
 const REMEDY_OF_CLOSED: &str = "connect again, or close the bus only after its last call";
 
 #[derive(Clone, Copy)]
