@@ -182,7 +182,10 @@ async fn only_members_publish_and_a_removed_members_stream_ends() {
     let id = id_of(&room);
     eventually("the removal is applied", || replica.view(|machine| machine.member(id, &bob.identity.handle)).is_none())
         .await;
+    // The message and the change of members travel separately, so wait until a reader on node 3 has the message.
+    let mut witness = listen(&alice.at(cluster.service(3)).await, "live.cpu").await;
     send(&alice, &room, 2, "secret").await.unwrap();
+    assert_eq!(witness.bursts(1).await, bursts("live.cpu", &[(2, "secret")]));
     alice.change(&room, &bob.identity, Some(RoomRole::Reader)).await;
     let mut number = 3;
     let back = loop {
