@@ -142,12 +142,17 @@ impl Damage {
     pub fn new(path: &Path, offset: u64, found: impl Into<String>, expected: impl Into<String>) -> Self {
         Self { path: path.to_path_buf(), offset, found: found.into(), expected: expected.into() }
     }
+
+    /// Describes the damage without the remedy, for damage that the node can repair itself.
+    pub fn finding(&self) -> String {
+        let Self { path, offset, found, expected } = self;
+        format!("{} is damaged at byte {offset}: found {found}, expected {expected}", path.display())
+    }
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { path, offset, found, expected } = self;
-        write!(f, "{} is damaged at byte {offset}: found {found}, expected {expected}; {REPLACE_NODE}", path.display())
+        write!(f, "{}; {REPLACE_NODE}", self.finding())
     }
 }
 

@@ -70,10 +70,10 @@ impl<E: Env> Exported<E> {
         Ok(Some(ExportedFile { file, path: path.into(), expected, hasher: FileHasher::default() }))
     }
 
-    /// Reports a file whose bytes are wrong. A segment is then repaired from the other nodes.
+    /// Reports a file that is missing or whose bytes are wrong, so that the node repairs it.
     pub fn suspect(&self, hash: &[u8]) {
-        if let Some((entry, _)) = self.data.segments.iter().find(|(entry, _)| entry.hash == hash) {
-            self.group.0.replica.segments.suspect(entry.id);
+        if let Some((path, _)) = self.data.files().find(|(_, sum)| sum.hash == hash) {
+            self.group.0.replica.suspect(&self.data, path);
         }
     }
 

@@ -362,7 +362,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
             let purpose = Purpose::Snapshot(self.peers.stream());
             let opened = open_stream_to(env, identity, (self.peer, self.member.directory), purpose, Lane::Bulk).await;
             let duplex = opened.map_err(|error| error.to_string())?;
-            let sent = transfer::send(env, &self.peers.replica.segments, pace, duplex, &vote, &snapshot.snapshot).await;
+            let sent = transfer::send(env, &self.peers.replica, pace, duplex, &vote, &snapshot.snapshot).await;
             self.peers.snapshots_sent.fetch_add(1, Ordering::SeqCst);
             sent
         });

@@ -282,6 +282,22 @@ impl<E: Env> Replica<E> {
         self.snapshot_due.update(|asked| *asked += 1);
     }
 
+    /// Reports that a file of a snapshot cannot be read, or has the wrong hash. A complete segment is repaired from the
+    /// other nodes, and a file of rows is written again from the tables.
+    pub(crate) fn suspect(&self, data: &SnapshotData, path: &Path) {
+        let group = self.owner.group;
+        if let Some((entry, _)) = data.segments.iter().find(|(_, listed)| listed == path) {
+            if self.segments.sealed(entry.id).is_some() {
+                self.segments.suspect(entry.id);
+            } else if self.segments.lists(entry.id) {
+                tracing::error!(%group, path = %path.display(), "the open segment is damaged; restart this node, which repairs it");
+            }
+        } else if self.snapshots.suspect_rows(path) {
+            tracing::warn!(%group, path = %path.display(), "a file of a snapshot is damaged; the snapshot is written again");
+            self.ask_snapshot();
+        }
+    }
+
     /// Follows the number of requested snapshots.
     pub(crate) fn snapshot_due(&self) -> WatchReceiverOf<E, u64> {
         self.snapshot_due.subscribe()

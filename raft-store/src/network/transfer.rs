@@ -14,7 +14,7 @@ use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, Net, OpenMode, timeout};
 use crate::file_hash::{BLOCK_BYTES, FileHasher};
 use crate::pace::Pace;
-use crate::segment::Segments;
+use crate::replica::Replica;
 use crate::snapshot::SnapshotData;
 use crate::stream::decode;
 use crate::types::Vote;
@@ -24,11 +24,11 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// Time without progress after which a receiver counts as gone.
 const PROGRESS: Duration = Duration::from_secs(30);
 
-/// Sends a snapshot and returns the receiver's vote. A damaged segment is detected on the way, and repaired
+/// Sends a snapshot and returns the receiver's vote. A damaged file is detected on the way, and repaired
 /// before the next attempt.
 pub async fn send<E: Env>(
     env: &E,
-    segments: &Segments<E>,
+    replica: &Replica<E>,
     pace: &Pace<E>,
     mut duplex: Duplex<E::Net>,
     vote: &Vote,
@@ -38,7 +38,7 @@ pub async fn send<E: Env>(
     put::<E>(&mut duplex, offer.encode_to_vec()).await?;
     loop {
         match next_request::<E>(&mut duplex.1).await? {
-            Some(Request::Want(want)) => send_file::<E>(env, segments, pace, &mut duplex, data, want).await?,
+            Some(Request::Want(want)) => send_file::<E>(env, replica, pace, &mut duplex, data, want).await?,
             Some(Request::Busy(_)) => {}
             Some(Request::Answer(answer)) => match response(answer)? {
                 Response::Snapshot(vote) => return Ok(decode_vote(&vote)),
@@ -51,7 +51,7 @@ pub async fn send<E: Env>(
 
 async fn send_file<E: Env>(
     env: &E,
-    segments: &Segments<E>,
+    replica: &Replica<E>,
     pace: &Pace<E>,
     duplex: &mut Duplex<E::Net>,
     data: &SnapshotData,
@@ -59,7 +59,10 @@ async fn send_file<E: Env>(
 ) -> Result<(), String> {
     let (path, sum) =
         data.files().nth(want.file as usize).ok_or_else(|| format!("file {} is not in the snapshot", want.file))?;
-    let failed = |e: std::io::Error| format!("read {}: {e}", path.display());
+    let failed = |error: std::io::Error| {
+        replica.suspect(data, path);
+        format!("read {}: {error}", path.display())
+    };
     let source = env.disk().open(path, OpenMode::Read).await.map_err(failed)?;
     let (mut at, mut hasher) = (0, FileHasher::default());
     for block in want.blocks.chunks_exact(32) {
@@ -85,9 +88,7 @@ async fn send_file<E: Env>(
     if hasher.sum() == sum {
         return Ok(());
     }
-    if let Some((entry, _)) = data.segments.get(want.file as usize) {
-        segments.suspect(entry.id);
-    }
+    replica.suspect(data, path);
     Err(format!("{} is damaged on this node", path.display()))
 }
 

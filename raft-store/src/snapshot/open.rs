@@ -55,7 +55,7 @@ impl<E: Env> Snapshots<E> {
             if round > 0 {
                 repair.early(repair.wait(round, "a segment of the state that was fetched")).await;
             }
-            tracing::warn!(group = %owner.group, %damage, "the state is fetched from the other nodes");
+            tracing::warn!(group = %owner.group, damage = %damage.finding(), "the state is fetched from the other nodes");
             if !repair.early(repair.base(owner, &dir, &segments_dir, purged)).await? {
                 break;
             }
@@ -161,7 +161,7 @@ impl<E: Env> Opening<'_, E> {
         match self.segments(&manifest.segments, found).await {
             Ok(segments) => Ok(Some((manifest.clone(), segments))),
             Err(StoreError::Damaged(error)) => {
-                tracing::warn!(group = %self.owner.group, %error, "cannot use the tables, trying a snapshot");
+                tracing::warn!(group = %self.owner.group, error = %error.finding(), "cannot use the tables, trying a snapshot");
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -196,7 +196,7 @@ impl<E: Env> Opening<'_, E> {
             // The same segment again means that the repair did not help.
             let damaged = damaged.filter(|entry| mended.insert(entry.id));
             let Some((repair, entry)) = self.repair.zip(damaged) else { return loaded };
-            tracing::warn!(group = %self.owner.group, %damage, "a segment is fetched from the other nodes");
+            tracing::warn!(group = %self.owner.group, damage = %damage.finding(), "a segment is fetched from the other nodes");
             let mut wanted = self.incomplete(manifest).await?;
             wanted.retain(|other| mended.insert(other.id));
             wanted.insert(0, *entry);
@@ -232,7 +232,7 @@ impl<E: Env> Opening<'_, E> {
 
     /// Renames a damaged file, so that it is kept for analysis but not used.
     async fn set_aside(&self, path: &Path, error: &Damage) -> Result<(), StoreError> {
-        tracing::error!(group = %self.owner.group, %error, "cannot use this snapshot, trying an older one");
+        tracing::error!(group = %self.owner.group, error = %error.finding(), "cannot use this snapshot, trying an older one");
         let to = path.with_extension("damaged");
         self.env.disk().rename(path, &to).await.map_err(io_at("rename", path))?;
         self.env.disk().sync_dir(self.dir).await.map_err(io_at("sync", self.dir))

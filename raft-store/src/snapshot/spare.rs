@@ -8,6 +8,7 @@
 //! as new.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use super::{KEPT, SnapshotData, Snapshots, files, manifest, segments_of, stage, verify_rows};
@@ -46,6 +47,14 @@ impl<E: Env> Snapshots<E> {
         // A snapshot that was being sent may have kept files until now.
         self.sweep(newest).await;
         Ok(true)
+    }
+
+    /// Notes that a file of rows is damaged, so that the next snapshot is written even if nothing was applied.
+    /// Returns false if the newest snapshot does not list the file, which may then have been removed on purpose.
+    pub(crate) fn suspect_rows(&self, path: &Path) -> bool {
+        let is_listed = self.current().is_some_and(|newest| newest.rows.iter().any(|(_, listed)| listed == path));
+        self.is_damaged.fetch_or(is_listed, Ordering::Relaxed);
+        is_listed
     }
 
     /// Deletes the older snapshot if it ends before `index`, which the newest one must reach, and removes the files that
@@ -106,7 +115,7 @@ impl<E: Env> Snapshots<E> {
         match self.read_back(&newest).await {
             Ok(()) => {}
             Err(StoreError::Damaged(error)) => {
-                tracing::error!(group = %self.owner.group, %error, "the newest snapshot is damaged; the older one is kept");
+                tracing::error!(group = %self.owner.group, error = %error.finding(), "the newest snapshot is damaged; the older one is kept");
                 return Ok(false);
             }
             Err(error) => return Err(error),

@@ -1,8 +1,10 @@
 //! A follower that was away longer than the log reaches back. It catches up by snapshot, despite all
 //! interruptions, and the others do not wait for it.
 
+use std::path::Path;
 use std::time::Duration;
 
+use unibus_proto::id::NodeId;
 use unibus_proto::log::reply::Reply;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now, sleep};
@@ -11,7 +13,7 @@ use unibus_raft_store::testing::FREE_BYTES_FILE;
 use unibus_raft_store::wal::WalConfig;
 
 use crate::common::{Person, publish, room_id};
-use crate::replicas::lab::{self, Lab, LabEnv, SHARD, eventually};
+use crate::replicas::lab::{self, Hub, Lab, LabEnv, SHARD, eventually};
 
 const ROOM: &str = "agent.scout.in";
 /// More than one block of a file and more than one chunk of the transfer.
@@ -145,6 +147,69 @@ async fn publishing_goes_on_while_a_slow_transfer_runs() {
     assert!(worst < Duration::from_secs(1), "a publish took {worst:?}");
     let index = fill(&lab, &ada, entry..entry + 1).await;
     lab.agree(SHARD, index).await;
+}
+
+/// Damages the files of rows of every running node.
+fn damage_rows(lab: &Lab, damage: fn(&Path)) {
+    for node in lab.nodes.keys() {
+        let files = std::fs::read_dir(lab.dir_of(*node).join("groups/s1/snapshots")).expect("it is there");
+        let mut rows: Vec<_> = files.map(|file| file.expect("readable").path()).collect();
+        rows.retain(|path| path.extension().is_some_and(|extension| extension == "rows"));
+        assert!(!rows.is_empty());
+        rows.iter().for_each(|path| damage(path));
+    }
+}
+
+fn flip_last_byte(path: &Path) {
+    let mut bytes = std::fs::read(path).expect("readable");
+    *bytes.last_mut().expect("not empty") ^= 1;
+    std::fs::write(path, bytes).expect("written");
+}
+
+/// Nothing is published meanwhile, so no newer snapshot becomes due.
+async fn catches_up_despite(damage: fn(&Path)) {
+    let (mut lab, _, away) = one_is_away(config()).await;
+    let leader = lab.leader(SHARD).await;
+    let index = lab.nodes[&leader].group(SHARD).applied_index();
+    damage_rows(&lab, damage);
+
+    lab.start(away).await;
+    lab.agree(SHARD, index).await;
+    assert!(lab.timeline(away, room_id(ROOM)).await == lab.timeline(leader, room_id(ROOM)).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sender_writes_a_damaged_file_of_rows_again() {
+    catches_up_despite(flip_last_byte).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sender_writes_a_missing_file_of_rows_again() {
+    catches_up_despite(|path| std::fs::remove_file(path).expect("removed")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_reports_a_damaged_file_of_rows_can_be_repeated() {
+    let lab = Lab::formed(config()).await;
+    let created = lab.propose(SHARD, Person::new("ada").create(ROOM)).await;
+    lab.agree(SHARD, created.index).await;
+    for node in lab.nodes.values() {
+        node.group(SHARD).snapshot().await.expect("a snapshot");
+    }
+    damage_rows(&lab, flip_last_byte);
+
+    let env = LabEnv::new(Hub::default().join(NodeId(9)), 0);
+    for is_first in [true, false] {
+        let backup = lab.nodes[&1].group(SHARD).export(&env).await.expect("a snapshot");
+        let rows = backup.files().last().expect("a file of rows").hash;
+        let mut file = backup.open(&rows).await.expect("it is there").expect("it is listed");
+        file.next().await.expect("its only piece");
+        assert_eq!(file.next().await.is_err(), is_first);
+        if is_first {
+            backup.suspect(&rows);
+        }
+        backup.end().await;
+    }
 }
 
 /// Sets the free space of a node's disk, in bytes.

@@ -16,6 +16,7 @@ use unibus_proto::v1::{
     BackupChunk, BackupFile, BackupGroup, BackupSource, CreateBackupRequest, CreateBackupResponse, Right, UserStatus,
 };
 use unibus_raft_store::env::{Env, Instant, now, sleep, spawn, timeout};
+use unibus_raft_store::error::StoreError;
 use unibus_raft_store::export::Exported;
 use unibus_raft_store::mutants;
 
@@ -214,24 +215,23 @@ async fn send_file<E: Env>(
     mut delay: impl FnMut(usize) -> Duration,
 ) -> Outcome<()> {
     for snapshot in exported {
-        let Some(mut file) = snapshot.open(hash).await.map_err(|error| failed(&error.to_string()))? else { continue };
-        loop {
-            match file.next().await {
-                Ok(Some(data)) => {
-                    // A timer has a resolution of a millisecond, in which many pieces can leave.
-                    match delay(data.len()) {
-                        Duration::ZERO => {}
-                        delay => sleep::<E>(delay).await,
-                    }
-                    send::<E>(parts, Part::Chunk(BackupChunk { data })).await?;
-                }
-                Ok(None) => return Ok(()),
-                Err(error) => {
-                    snapshot.suspect(hash);
-                    return Err(failed(&error.to_string()));
-                }
+        let unreadable = |error: StoreError| {
+            snapshot.suspect(hash);
+            match error {
+                StoreError::Damaged(damage) => failed(&damage.finding()),
+                other => failed(&other.to_string()),
             }
+        };
+        let Some(mut file) = snapshot.open(hash).await.map_err(unreadable)? else { continue };
+        while let Some(data) = file.next().await.map_err(unreadable)? {
+            // A timer has a resolution of a millisecond, in which many pieces can leave.
+            match delay(data.len()) {
+                Duration::ZERO => {}
+                delay => sleep::<E>(delay).await,
+            }
+            send::<E>(parts, Part::Chunk(BackupChunk { data })).await?;
         }
+        return Ok(());
     }
     Err(Failure::invalid(format!("file {} does not belong to any snapshot of this backup", hex::encode(hash))))
 }
