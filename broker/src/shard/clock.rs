@@ -20,7 +20,7 @@ use crate::cluster::peer::exchange::Reading;
 const SKEW_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
 /// Difference from which log time is in doubt. A clock that was read over a slow link may be off by another
 /// `SKEW_MS`.
-const DOUBT_MS: u64 = 2 * SKEW_MS;
+pub const DOUBT_MS: u64 = 2 * SKEW_MS;
 /// Log time that is ahead runs slower than real time by 1/`SLOWER_BY`. Waits stay close to their stated length, and a
 /// lead of two hours is made up within a day.
 const SLOWER_BY: u32 = 8;

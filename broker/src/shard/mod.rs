@@ -181,7 +181,10 @@ impl<E: Env> Shards<E> {
     pub fn stamp(&self, group: GroupId) -> Result<u64, Failure> {
         let clock = self.inner.env.clock();
         let agreed = self.agreed_ms(group)?.ok_or_else(|| self.no_time(group))?;
-        Ok(self.slot(group)?.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
+        let slot = self.slot(group)?;
+        // The previous leader's stamps may be ahead of this node's, and log time would stand still until those catch up.
+        slot.clock.follow(clock.since_boot(), slot.group.view(|machine| machine.log_time()));
+        Ok(slot.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
     }
 
     /// Milliseconds by which a group's log time is ahead of the time that most clocks agree on; 0 within the

@@ -115,7 +115,8 @@ impl<E: Env> Shards<E> {
     pub async fn begin_wipe(&self, shard: GroupId) -> Result<u64, Failure> {
         let replica = self.group(shard)?;
         let now_ms = self.log_time_now(shard).max(self.time_ms());
-        if replica.view(|machine| machine.needs_wipe(now_ms.max(machine.log_time()))) {
+        // The leader's stamp decides, and it may be ahead of this node's estimate.
+        if replica.view(|machine| machine.needs_wipe(now_ms.max(machine.log_time()) + clock::DOUBT_MS)) {
             self.propose_and_see(shard, Command::WipeBegin(WipeBegin {})).await?;
         }
         Ok(replica.view(|machine| machine.wipes().asked))
