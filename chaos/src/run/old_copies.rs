@@ -25,7 +25,7 @@ const WAIT_MAX: Duration = Duration::from_secs(25);
 
 impl Run {
     /// Copies the directories of nodes, waits for `age`, and restarts one node after another with its copy. False if no
-    /// target could be resolved, or the nodes have not recovered from a power cut.
+    /// target could be resolved, or the nodes have not recovered from a restart or a power cut.
     ///
     /// The clients are cut off meanwhile: what is acknowledged after a node was set back may be undone by the operator
     /// who chooses between two histories, and that is no fault of the nodes.
@@ -34,11 +34,17 @@ impl Run {
         let copy = |id: NodeId| Some((id, cluster.disk(id)?.copy()));
         let copies: Vec<_> = targets.iter().filter_map(|target| copy(cluster.resolve(*target)?)).collect();
         let power_cuts = cluster.power_cuts();
+        let is_witness = |id: &NodeId| cluster.node(*id).is_some() && copies.iter().all(|(copied, _)| copied != id);
+        let witnesses: Vec<_> =
+            cluster.ids().into_iter().filter(is_witness).map(|id| (id, cluster.starts(id))).collect();
         SimRuntime::sleep(age).await;
+
         for (id, old) in &copies {
-            // A node that has lost power may not know which of its entries are committed until it has a leader again.
-            // Meanwhile it cannot tell that a copy lacks them (docs/operating/failures.md).
-            if cluster.power_cuts() > power_cuts && cluster.wait_ready(WAIT_MAX).await.is_err() {
+            // A node that has restarted or lost power may not know which of its entries are committed until it has a
+            // leader again. Meanwhile it cannot tell that a copy lacks them (docs/operating/failures.md).
+            let has_restarted = witnesses.iter().any(|(witness, starts)| cluster.starts(*witness) > *starts);
+            let may_have_forgotten = has_restarted || cluster.power_cuts() > power_cuts;
+            if may_have_forgotten && cluster.wait_ready(WAIT_MAX).await.is_err() {
                 return false;
             }
             self.cut_clients(true);

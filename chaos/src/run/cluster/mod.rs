@@ -302,6 +302,11 @@ impl Cluster {
         self.lock().slots.get(&id).filter(|slot| slot.running.is_some()).map(|slot| slot.life)
     }
 
+    /// The number of times that a node has been started, also if it is down now.
+    pub fn starts(&self, id: NodeId) -> u64 {
+        self.lock().slots.get(&id).map_or(0, |slot| slot.life)
+    }
+
     fn ends(&self, id: NodeId, why: &str) {
         self.inner.handle.note(&format!("n{id} exits: {why}"));
         let cluster = self.clone();
