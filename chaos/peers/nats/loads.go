@@ -30,6 +30,8 @@ const (
 	aheadMax = 8192
 	// patience bounds each wait for the servers.
 	patience = time.Minute
+	// attemptTimeout ends a request that gets no answer, as while the servers elect their leader.
+	attemptTimeout = 5 * time.Second
 )
 
 // body is random, so that compression gains nothing within it.
@@ -90,7 +92,9 @@ func (l *natsLoad) createStream(retention jetstream.RetentionPolicy) (js jetstre
 	}
 	err = l.await(200*time.Millisecond, func() error {
 		config := jetstream.StreamConfig{Name: subject, Replicas: nodeCount, Retention: retention}
-		stream, err := l.admin.CreateStream(l.ctx, config)
+		ctx, cancel := context.WithTimeout(l.ctx, attemptTimeout)
+		defer cancel()
+		stream, err := l.admin.CreateStream(ctx, config)
 		if err != nil {
 			return err
 		}
