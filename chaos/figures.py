@@ -118,6 +118,31 @@ def encrypted_share(line):
     return measure
 
 
+def lines_through_the_cli(cluster):
+    count = 100_000
+    lines = b"".join(os.urandom(512).hex().encode() + b"\n" for _ in range(count))
+
+    def per_second(*arguments, given=b""):
+        begun = time.monotonic()
+        run = subprocess.run([BIN / "unibusctl", *arguments], env=cluster.env, input=given, capture_output=True)
+        if run.returncode:
+            sys.exit(f"unibusctl {' '.join(arguments)}: {run.stderr.decode()}")
+        return count / (time.monotonic() - begun), run.stdout
+
+    def published(*options):
+        room = f"figures.r{time.time_ns()}"
+        per_second("room", "create", room, *options)
+        time.sleep(PAUSE)
+        return room, per_second("pub", room, "--lines", given=lines)[0]
+
+    _, plain = published("--plaintext")
+    room, encrypted = published()
+    read, printed = per_second("sub", room, "--lines", "--from", "earliest", "--until-end")
+    if printed != lines:
+        sys.exit(f"unibusctl sub {room}: the lines differ from those that were published")
+    return [encrypted, encrypted / plain, read]
+
+
 def cores_at_work(cluster):
     begun, before = time.monotonic(), cluster.cores()
     cluster.bench("latency --rate 1000/s --size 1024 --warmup 1s --for 10s")
@@ -294,6 +319,7 @@ FIGURES = [
     ("encrypted bulk 1 KiB, msg/s and share of plaintext", encrypted_share(f"publish --size 1024 {FULL}"), 9, [">0", ">0.5"]),
     ("encrypted one at a time, msg/s and share of plaintext",
      encrypted_share("publish --size 1024 --publishers 1 --in-flight 1 --for 5s"), 9, [">0", ">0.5"]),
+    ("encrypted lines: pub, msg/s and share of plaintext; sub, msg/s", lines_through_the_cli, 9, [">0", ">0", ">0"]),
     ("end to end at 5,000/s, p50 and p99 in ms", latency("e2e --rate 5000/s --size 1024 --for 6s"), 9, ["<1.5", "<6"]),
     ("replay 128 B, msg/s", rate("replay --size 128 --count 1000000"), 9, [">500000"]),
     ("fan-out to 1, deliveries/s", rate("fanout --subscribers 1 --size 128 --for 5s", "deliveries_per_second"), 9, [">90000"]),

@@ -85,10 +85,14 @@ def latency(cluster: Cluster, _: Settings) -> Iterator[Figure]:
         report = cluster.ctl_json(f"bench {kind} --room {room.subject} --publishers 1 --rate 50/s --warmup 3s")
         return float(report["latency_us"]["p50"]) / 1000
 
+    def one_shot_ms(target: Room) -> float:
+        return statistics.median(publish_seconds(cluster, target) for _ in range(9)) * 1000
+
     yield Figure("one commit, ms", commit_ms)
     yield in_commits("acknowledgement at 50/s", median_ms("publish"), 1.1)
     yield in_commits("end to end at 50/s", median_ms("e2e"), 1.6)
-    yield in_commits("one-shot pub", statistics.median(publish_seconds(cluster, room) for _ in range(9)) * 1000, 3.5)
+    yield in_commits("one-shot pub", one_shot_ms(room), 3.5)
+    yield Figure("one-shot encrypted pub, commits", one_shot_ms(cluster.create_room("sealed")) / commit_ms)
 
 
 def publish_seconds(cluster: Cluster, room: Room) -> float:
