@@ -8,11 +8,11 @@ use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
 
-use crate::service::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
+use crate::service::cluster::{Cluster, PATIENCE, Reader, User, earliest, eventually, shard_of};
 use crate::service::net::HubEnv;
 
 /// Publishes until the message is stored, with the same ids each time, as an SDK does.
-async fn publish_through(user: &crate::service::cluster::User, room: &Room, number: u64) -> Outcome {
+async fn publish_through(user: &User, room: &Room, number: u64) -> Outcome {
     let start = now::<HubEnv>();
     loop {
         match user.publish(room, number, &[&number.to_string()]).await {
@@ -25,6 +25,30 @@ async fn publish_through(user: &crate::service::cluster::User, room: &Room, numb
     }
 }
 
+/// Reads `count` bodies. The stream ends if an election takes a second round; the reader then resumes, as an SDK does.
+async fn read_through(user: &User, room: &Room, mut reader: Reader, count: usize) -> Vec<String> {
+    let start = now::<HubEnv>();
+    let mut bodies = Vec::new();
+    let mut next = 0;
+    while bodies.len() < count {
+        match reader.batch().await.expect("the stream goes on") {
+            Ok(batch) => {
+                for delivery in batch.deliveries().unwrap() {
+                    next = delivery.sequence + 1;
+                    if let Some(delivery::Entry::Message(message)) = delivery.entry {
+                        bodies.push(String::from_utf8(message.body.to_vec()).unwrap());
+                    }
+                }
+            }
+            Err(failure) => {
+                assert!(failure.code == ErrorCode::Draining && start.elapsed() < PATIENCE, "{failure}");
+                reader = user.subscribe(&room.subject, start_from::From::Sequence(next)).await.unwrap();
+            }
+        }
+    }
+    bodies
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishing_and_reading_go_on_when_the_leader_is_cut_off() {
     let cluster = Cluster::start(3).await;
@@ -33,20 +57,20 @@ async fn publishing_and_reading_go_on_when_the_leader_is_cut_off() {
     let leader = alice.service.shards().group(shard_of(&room)).unwrap().leader().unwrap();
     let other = (1..=3).find(|&node| NodeId(node) != leader).unwrap() as usize;
     let there = alice.at(cluster.service(other)).await;
-    let mut reader = there.subscribe("ops.failover", earliest()).await.unwrap();
+    let reader = there.subscribe("ops.failover", earliest()).await.unwrap();
     assert!(matches!(publish_through(&there, &room, 1).await, Outcome::Stored(_)));
     cluster.hub.cut(leader);
     for number in 2..=20 {
         let outcome = publish_through(&there, &room, number).await;
         assert!(matches!(outcome, Outcome::Stored(_) | Outcome::Duplicate(_)), "{outcome:?}");
     }
-    let bodies: Vec<_> = reader.messages(20).await.into_iter().map(|(_, _, body)| body).collect();
+    let bodies = read_through(&there, &room, reader, 20).await;
     assert_eq!(bodies, (1..=20).map(|n| n.to_string()).collect::<Vec<_>>());
 
     cluster.hub.heal(leader);
     let back = alice.at(cluster.service(leader.0 as usize)).await;
-    let mut reader = back.subscribe("ops.failover", earliest()).await.unwrap();
-    let bodies: Vec<_> = reader.messages(20).await.into_iter().map(|(_, _, body)| body).collect();
+    let reader = back.subscribe("ops.failover", earliest()).await.unwrap();
+    let bodies = read_through(&back, &room, reader, 20).await;
     assert_eq!(bodies, (1..=20).map(|n| n.to_string()).collect::<Vec<_>>(), "on the node that was cut off");
 }
 
