@@ -13,6 +13,7 @@
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ const TREE: &str = "tree-";
 /// Longest time for opening, writing or syncing a tree. After it, the tree counts as hanging: sled is known
 /// to spin.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Opening a tree may also take the time to read its files at this rate, which even a throttled network disk reaches.
+const OPEN_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 /// Rows per write or read of the tree.
 const PAGE_ROWS: usize = 1024;
 /// Interval between checks of the free space while a snapshot waits for it.
@@ -331,8 +334,18 @@ impl<E: Env> Home<E> {
     /// Opens a tree. The inner error means that it must be discarded, the outer one that it hangs.
     async fn open_tree(&self, number: u64) -> Result<io::Result<TreeOf<E>>, StoreError> {
         let dir = self.tree_dir(number);
-        let opened = timeout::<E, _>(PATIENCE, self.env.trees().open(&dir, self.config.cache_bytes)).await;
-        opened.ok_or_else(|| self.failed(format!("{} did not open in {PATIENCE:?}", dir.display())))
+        let trees = self.env.trees();
+        let mut opening = pin!(trees.open(&dir, self.config.cache_bytes));
+        if let Some(opened) = timeout::<E, _>(PATIENCE, &mut opening).await {
+            return Ok(opened);
+        }
+
+        // sled reads all that was written since it was last opened, so a large tree may be slow without hanging.
+        let bytes = self.env.disk().used_bytes(&dir).await;
+        let reading = Duration::from_secs(bytes / OPEN_BYTES_PER_SECOND_MIN);
+        tracing::info!(group = %self.owner.group, bytes, "the tables are still being opened");
+        let opened = timeout::<E, _>(reading, opening).await;
+        opened.ok_or_else(|| self.failed(format!("{} did not open in {:?}", dir.display(), PATIENCE + reading)))
     }
 
     fn failed(&self, why: String) -> StoreError {

@@ -3,7 +3,7 @@ use parking_lot::Mutex as StdMutex;
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
 
 use super::*;
-use crate::env::{Instant, now};
+use crate::env::{DiskFile, Instant, now};
 use crate::tables::{FrozenRows, Tables};
 use crate::testing::crash::{CrashDisk, CrashEnv};
 use crate::testing::{FREE_BYTES_FILE, FixedClock, FsDisk, NoNet, SeededRng, TestEnv};
@@ -14,11 +14,12 @@ use unibus_machine::Rows;
 const OWNER: FileOwner = FileOwner { cluster: ClusterId([7; 16]), group: GroupId(1) };
 const CONFIG: TreeConfig = TreeConfig { cache_bytes: 1 << 20, check_bytes: u64::MAX };
 
-/// Trees that record which were opened, and that may skip a sync and report success.
+/// Trees that record which were opened, and that may open slowly, or skip a sync and report success.
 #[derive(Clone)]
 struct SpyTrees {
     trees: LogTrees<CrashDisk>,
     lie: bool,
+    open_delay: Duration,
     opened: Arc<StdMutex<Vec<PathBuf>>>,
 }
 
@@ -30,6 +31,9 @@ impl Trees for SpyTrees {
 
     async fn open(&self, dir: &Path, cache_bytes: u64) -> io::Result<SpyTree> {
         self.opened.lock().push(dir.into());
+        if !self.open_delay.is_zero() {
+            sleep::<SpyEnv>(self.open_delay).await;
+        }
         Ok(SpyTree(self.trees.open(dir, cache_bytes).await?, self.lie))
     }
 }
@@ -98,7 +102,7 @@ impl SpyEnv {
     fn new(seed: u64, lie: bool) -> Self {
         let env = CrashEnv::new(seed);
         let disk = env.disk().clone();
-        let trees = SpyTrees { trees: LogTrees(disk.clone()), lie, opened: Arc::default() };
+        let trees = SpyTrees { trees: LogTrees(disk.clone()), lie, open_delay: Duration::ZERO, opened: Arc::default() };
         Self { disk, trees, rng: env.rng().clone() }
     }
 }
@@ -265,6 +269,22 @@ async fn a_tree_that_a_start_did_not_get_through_is_discarded_unopened() {
         assert!(!env.disk.exists(&dir.join("tree-1")).await.expect("asked"), "{name}");
         assert!(!env.disk.exists(&dir.join(name)).await.expect("asked"), "{name} is gone");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_tree_may_open_slowly_but_not_hang() {
+    let dir = Path::new("/group");
+    let mut env = SpyEnv::new(1, false);
+    save_to(&open(&env, dir).await.expect("blank"), 2, &mut 0).await.expect("saved");
+    let large = env.disk.open(&dir.join("tree-1/large"), OpenMode::Create).await.expect("created");
+    large.set_len(8 << 20).await.expect("grown");
+
+    env.trees.open_delay = Duration::from_secs(61);
+    assert_eq!(whole(&open(&env, dir).await.expect("starts")).await, 2);
+
+    env.trees.open_delay = Duration::from_secs(63);
+    let error = open(&env, dir).await.err().expect("counts as hanging").to_string();
+    assert!(error.contains("tree-1 did not open in 62s"), "{error}");
 }
 
 #[tokio::test]
