@@ -35,7 +35,8 @@ NOISE = 1.2
 # Publishing in another room has no more work to do at all.
 LATENCY_GROWTH_MAX = 2.0
 
-Figures = dict[str, float]
+# Names and values, each as soon as it is measured, so that a later failure does not lose it.
+Figures = Iterator[tuple[str, float]]
 
 
 class Cluster:
@@ -145,16 +146,16 @@ def new_cluster() -> Iterator[Cluster]:
 def with_rooms(cluster: Cluster, count: int) -> Figures:
     created = cluster.ctl(f"bench rooms --rooms {max(count - SPARE_ROOMS, 1)} --parallel 512")
     time.sleep(SETTLE_SECONDS)
-    return {
-        "creation, s": created["duration_ms"] / 1000,
-        "CPU of all nodes for it, s": cluster.cpu_seconds(),
-        "memory, MiB": cluster.memory_mib(),
-        "disk, MiB": cluster.disk_mib(),
-        "publish latency, ms": cluster.latency_ms(),
-        "start, s": cluster.restart_seconds(),
-        "memory after the start, MiB": cluster.memory_mib(),
-        "publishing 1 GiB, s": cluster.bulk_seconds(),
-    }
+    yield "creation, s", created["duration_ms"] / 1000
+    yield "CPU of all nodes for it, s", cluster.cpu_seconds()
+    yield "memory, MiB", cluster.memory_mib()
+    yield "disk, MiB", cluster.disk_mib()
+    yield "publish latency, ms", cluster.latency_ms()
+    yield "start, s", cluster.restart_seconds()
+    yield "memory after the start, MiB", cluster.memory_mib()
+    # The first snapshot after a start writes all rows, and later ones only those that have changed.
+    yield "publishing the first GiB, s", cluster.bulk_seconds()
+    yield "publishing the second GiB, s", cluster.bulk_seconds()
 
 
 def with_subscribers(cluster: Cluster, count: int) -> Figures:
@@ -179,24 +180,23 @@ def with_subscribers(cluster: Cluster, count: int) -> Figures:
         sys.exit("some subscribers have ended before the measurement did; use a quieter machine")
     for reader in readers:
         report_of(reader)
-    return figures
+    yield from figures.items()
 
 
 def compare(name: str, count: int, measure: Callable[[Cluster, int], Figures]) -> bool:
     """Prints the figures for a tenth of `count` and for all of it. Returns whether none grows too fast."""
-    found = []
-    for size in [count // GROWTH, count]:
-        with new_cluster() as cluster:
-            found.append(measure(cluster, size))
+    with new_cluster() as cluster:
+        tenth = dict(measure(cluster, count // GROWTH))
 
     print(f"{name:<30}{count // GROWTH:>10,}{count:>11,}{'growth':>8}")
     holds = True
-    for figure, few in found[0].items():
-        many = found[1][figure]
-        limit = LATENCY_GROWTH_MAX if "latency" in figure else GROWTH * NOISE
-        verdict = "" if many <= limit * few else f"  MISSED: at most {limit:g}"
-        print(f"  {figure:<28}{few:>10.2f}{many:>11.2f}{many / few:>8.1f}{verdict}", flush=True)
-        holds &= not verdict
+    with new_cluster() as cluster:
+        for figure, many in measure(cluster, count):
+            few = tenth[figure]
+            limit = LATENCY_GROWTH_MAX if "latency" in figure else GROWTH * NOISE
+            verdict = "" if many <= limit * few else f"  MISSED: at most {limit:g}"
+            print(f"  {figure:<28}{few:>10.2f}{many:>11.2f}{many / few:>8.1f}{verdict}", flush=True)
+            holds &= not verdict
     return holds
 
 
