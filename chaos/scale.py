@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what many rooms and many subscribers cost a node, each beside a tenth of that number.
 
-It uses three nodes of `unibus-node dev` from $BIN or target/release, and needs a quiet machine for about 25 minutes.
+It uses three nodes of `unibus-node dev` from $BIN or target/release, and needs a quiet machine for about 30 minutes.
 The exit code is 1 if a cost grows faster than the work.
 """
 
