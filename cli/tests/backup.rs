@@ -230,6 +230,19 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
 }
 
 #[test]
+fn a_backup_succeeds_although_a_file_of_rows_is_damaged_on_the_nodes() {
+    let dev = Dev::start();
+    dev.ok("unibusctl room create team && unibusctl backup create first");
+    let damage = "for file in dev/n*/data/groups/meta/snapshots/*.rows; do \
+                  printf XXXX | dd of=$file bs=1 seek=60 conv=notrunc; done";
+
+    dev.ok(damage);
+    dev.ok("unibusctl backup create second && unibusctl backup verify second");
+    dev.ok(damage);
+    dev.ok("unibusctl backup create - >third.tar && unibusctl backup verify - <third.tar");
+}
+
+#[test]
 fn the_dry_run_of_a_restore_finds_a_flipped_byte_in_a_segment() {
     let dev = Dev::start();
     dev.ok("unibusctl room create c.plain --plaintext && unibusctl pub c.plain needle");

@@ -84,20 +84,20 @@ impl<E: Env> Exported<E> {
 }
 
 impl<E: Env> ExportedFile<E> {
-    /// Reads the next bytes; `None` after the last ones, if all had the right hash.
+    /// Reads the next bytes; `None` after the last ones. A file with the wrong hash gives an error instead of its last
+    /// bytes, so that no receiver takes it for complete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         let at = self.hasher.length();
+        let mut piece = None;
         if at < self.expected.length {
-            let piece = PIECE_BYTES.min(self.expected.length - at);
-            let bytes = self.file.read_at(at, piece as usize).await.map_err(io_at("read", &self.path))?;
+            let length = PIECE_BYTES.min(self.expected.length - at);
+            let bytes = self.file.read_at(at, length as usize).await.map_err(io_at("read", &self.path))?;
             self.hasher.update(&bytes);
-            return Ok(Some(bytes));
+            piece = Some(bytes);
         }
-        match self.hasher.sum() == self.expected {
-            true => Ok(None),
-            false => {
-                Err(Damage::new(&self.path, 0, "content with a different hash", "the hash in the manifest").into())
-            }
+        if self.hasher.length() == self.expected.length && self.hasher.sum() != self.expected {
+            return Err(Damage::new(&self.path, 0, "content with a different hash", "the hash in the manifest").into());
         }
+        Ok(piece)
     }
 }

@@ -203,8 +203,7 @@ async fn a_backup_that_reports_a_damaged_file_of_rows_can_be_repeated() {
         let backup = lab.nodes[&1].group(SHARD).export(&env).await.expect("a snapshot");
         let rows = backup.files().last().expect("a file of rows").hash;
         let mut file = backup.open(&rows).await.expect("it is there").expect("it is listed");
-        file.next().await.expect("its only piece");
-        assert_eq!(file.next().await.is_err(), is_first);
+        assert_eq!(file.next().await.is_err(), is_first, "its only piece is held back if it is damaged");
         if is_first {
             backup.suspect(&rows);
         }
