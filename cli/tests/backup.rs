@@ -243,6 +243,21 @@ fn a_backup_succeeds_although_a_file_of_rows_is_damaged_on_the_nodes() {
 }
 
 #[test]
+fn a_restored_node_does_not_start_before_its_data_is_moved_into_place() {
+    let dev = Dev::start();
+    list_new_hosts(dev.home.path());
+    // The line number gives each node a directory of its own.
+    dev.ok(r#"awk -v to="$PWD/data" '/^data_dir/ { $3 = "\"" to NR "\"" } 1' cluster.toml >absolute.toml"#);
+    dev.ok("unibusctl backup create saved && unibus-node restore saved --hosts absolute.toml --out again");
+    let start = "unibus-node run --config again/n1/node.toml --exit-with-stdin </dev/null";
+
+    let said = dev.fails(start, &[1]);
+    assert!(said.contains("found its restored data in again/n1/restored"), "{said}");
+
+    dev.ok(&format!("mv -T again/n1/restored data4 && {start}"));
+}
+
+#[test]
 fn the_dry_run_of_a_restore_finds_a_flipped_byte_in_a_segment() {
     let dev = Dev::start();
     dev.ok("unibusctl room create c.plain --plaintext && unibusctl pub c.plain needle");

@@ -94,6 +94,7 @@ fn run_node(args: &Run) -> Result<(), String> {
     let file = config::load(path, &[&from_env[..], &from_flags].concat()).map_err(|error| error.to_string())?;
     owner::switch_to_write(path, &file)?;
     let mut resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
+    restore::check_moved(path, &resolved.data_dir)?;
     resolved.effective = config::effective(path, &file, &from_env, &from_flags).map_err(|error| error.to_string())?;
     let _telemetry = telemetry::start(file.log.as_deref(), resolve::log_format(&file)?, &resolved.name)?;
     if let Some(misread) = file.log.as_deref().and_then(telemetry::misread_level) {

@@ -10,6 +10,7 @@ use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_proto::row::{ClusterRow, NodeRow, RoomRow};
 use unibus_proto::v1::{BackupRecord, NodeState};
 use unibus_raft_store::StoreConfig;
+use unibus_raft_store::identity::WAL_DIR;
 use unibus_raft_store::store::restore::SavedSnapshot;
 
 use super::args::Restore;
@@ -216,6 +217,20 @@ async fn continue_from(
     let lost = restore::Lost { backup_ms, revisions_from: args.revisions_from.unwrap_or(0) };
     restore::fill(&draft.plan, places, &config, snapshots, lost, |notice| draft.client_authority.sign(notice)).await?;
     draft.finish().map_err(|error| error.to_string())
+}
+
+/// Refuses to start a node with an empty data directory while its restored data still lies beside its `config` file.
+pub(super) fn check_moved(config: &Path, data_dir: &Path) -> Result<(), String> {
+    let restored = config.with_file_name(plan::RESTORED);
+    if data_dir.join(WAL_DIR).exists() || !restored.join(WAL_DIR).exists() {
+        return Ok(());
+    }
+    Err(format!(
+        "start the node: found its restored data in {}, expected it in {}; move it there with `mv -T`, as {} describes",
+        restored.display(),
+        data_dir.display(),
+        config.with_file_name("README.txt").display()
+    ))
 }
 
 fn tell(restored: &Plan, args: &Restore) {

@@ -69,7 +69,7 @@ impl<E: Env> Members<E> {
         let registry = self.registry();
         let waiting = |message: String| JoinResponse { state: State::Waiting.into(), message, registry: None };
         if registry.version == 0 {
-            return waiting("the cluster that this node wants to join has not formed yet".into());
+            return waiting("the other nodes to form the cluster that this node wants to join".into());
         }
         match registry.nodes.iter().find(|row| id_of(row) == peer) {
             None => {
