@@ -232,14 +232,21 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
 #[test]
 fn a_backup_succeeds_although_a_file_of_rows_is_damaged_on_the_nodes() {
     let dev = Dev::start();
-    dev.ok("unibusctl room create team && unibusctl backup create first");
-    let damage = "for file in dev/n*/data/groups/meta/snapshots/*.rows; do \
-                  printf XXXX | dd of=$file bs=1 seek=60 conv=notrunc; done";
+    dev.ok("unibusctl room create team --plaintext && unibusctl kv put team large \"needle $(seq 10000)\"");
+    dev.ok("unibusctl --node n1 backup create first");
+    let damage = "for file in $(grep -l needle dev/n1/data/groups/*/snapshots/*.rows); do \
+                  printf X | dd of=$file bs=1 conv=notrunc status=none; done";
 
-    dev.ok(damage);
-    dev.ok("unibusctl backup create second && unibusctl backup verify second");
-    dev.ok(damage);
-    dev.ok("unibusctl backup create - >third.tar && unibusctl backup verify - <third.tar");
+    for backup in [
+        "rm -rf folder && unibusctl --node n1 backup create folder && unibusctl backup verify folder",
+        "unibusctl --node n1 backup create - >piped.tar && unibusctl backup verify - <piped.tar",
+    ] {
+        // While the shard still applies entries, each backup gets a new snapshot.
+        until("a backup meets the damage", || {
+            dev.ok(damage);
+            dev.fails(backup, &[0]).contains("going on with a new snapshot")
+        });
+    }
 }
 
 #[test]
