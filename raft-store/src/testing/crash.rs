@@ -189,6 +189,9 @@ impl Disk for CrashDisk {
 
     async fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let state = self.state();
+        if state.names.contains_key(path) {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
         // A directory exists while something is in it.
         let inside = state.names.keys().filter_map(|name| name.strip_prefix(path).ok()?.iter().next());
         let names: BTreeSet<_> = inside.map(|name| name.to_string_lossy().into_owned()).collect();
