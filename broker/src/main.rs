@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// The allocator of glibc becomes slower as a node's state grows (docs/reference/performance.md).
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     unibus_broker::commands::program::main_with_version(&unibus_proto::version::with_commit(unibus_commit::commit!()))
 }

@@ -32,8 +32,7 @@ func newServers(folder string) (*servers, error) {
 func (s *servers) command(program string, arguments ...string) *exec.Cmd {
 	command := exec.Command(program, arguments...)
 	command.Dir = s.folder
-	// The packages, the image and `unibus-node dev` all limit a node's heaps like this. etcd has its own allocator.
-	command.Env = []string{"HOME=" + s.folder, "MALLOC_ARENA_MAX=2"}
+	command.Env = []string{"HOME=" + s.folder}
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	return command
 }

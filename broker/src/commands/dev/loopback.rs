@@ -24,11 +24,6 @@ const BLOCK_PORTS: u16 = 4;
 const CLAIM_ATTEMPTS: usize = 200;
 /// Variable from which tokio reads the number of its threads.
 const WORKERS_ENV: &str = "TOKIO_WORKER_THREADS";
-/// Variable from which the C library reads the number of its heaps. By default each thread has one and keeps freed
-/// memory in it: a node with 100,000 rooms takes a fifth more memory (docs/reference/performance.md).
-const HEAPS_ENV: &str = "MALLOC_ARENA_MAX";
-/// One heap for the workers, one for the disk threads.
-const HEAPS: &str = "2";
 const PROBE_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The ports of one node.
@@ -81,14 +76,11 @@ impl Ports {
 }
 
 /// Gives one of `nodes` its share of this machine's cores: more threads than cores would only wake each other.
-/// Variables that are already set stay.
+/// A number of threads that is already set stays.
 pub fn share_machine(command: &mut Command, nodes: usize) {
     if std::env::var_os(WORKERS_ENV).is_none() {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         command.env(WORKERS_ENV, (cores / nodes.max(1)).max(1).to_string());
-    }
-    if std::env::var_os(HEAPS_ENV).is_none() {
-        command.env(HEAPS_ENV, HEAPS);
     }
 }
 
