@@ -236,6 +236,8 @@ def gate_with_streams(cluster):
 
 
 def started(program, *arguments, env):
+    # A child's peak of memory starts at that of this process, so forget what earlier figures have used.
+    Path("/proc/self/clear_refs").write_text("5")
     return subprocess.Popen([BIN / program, *arguments], env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
 
 
