@@ -30,6 +30,11 @@ KEEPALIVE = [("grpc.keepalive_time_ms", 10_000), ("grpc.keepalive_timeout_ms", 3
              ("grpc.keepalive_permit_without_calls", 1), ("grpc.http2.max_pings_without_data", 0)]
 
 
+def say(line: str) -> None:
+    """Prints a whole line. `print` writes the line break separately, so that another thread's text can come before it."""
+    os.write(sys.stdout.fileno(), f"{line}\n".encode())
+
+
 def sha256(data):
     return hashlib.sha256(data).digest()
 
@@ -148,10 +153,10 @@ class Publisher:
             if self.is_done():
                 return
             try:
-                print(f"publishes to {address}", flush=True)
+                say(f"publishes to {address}")
                 self.stream(channel)
             except (grpc.RpcError, Trouble) as error:
-                print(f"publisher leaves {address}: {why(error)}", flush=True)
+                say(f"publisher leaves {address}: {why(error)}")
                 time.sleep(0.05)
 
     def is_done(self):
@@ -224,10 +229,10 @@ class Subscriber:
     def run(self, is_over):
         for address, channel in self.nodes.in_turn():
             try:
-                print(f"reads from {address}", flush=True)
+                say(f"reads from {address}")
                 return self.stream(channel, is_over)
             except (grpc.RpcError, Trouble) as error:
-                print(f"subscriber leaves {address}: {why(error)}", flush=True)
+                say(f"subscriber leaves {address}: {why(error)}")
                 time.sleep(0.05)
 
     def stream(self, channel, is_over):
@@ -279,7 +284,7 @@ def main(ca, addresses, subject, user, seconds):
     subscriber.run(lambda read: not publishing.is_alive() and read >= publisher.next - 1)
     assert not publisher.kept and subscriber.read == publisher.next - 1
     longest = {progress.what: round(progress.longest, 1) for progress in (publisher.progress, subscriber.progress)}
-    print(f"read {subscriber.read} messages once and in order; longest pause in seconds: {longest}", flush=True)
+    say(f"read {subscriber.read} messages once and in order; longest pause in seconds: {longest}")
     assert max(longest.values()) < 5, "stuck for too long"
 
 
