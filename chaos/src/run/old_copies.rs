@@ -18,8 +18,8 @@ use crate::sim::runtime::SimRuntime;
 const LOOK: Duration = Duration::from_millis(20);
 /// A node that was ready for this long has met all others, and none of them objected.
 const SETTLED: Duration = Duration::from_millis(1_500);
-/// The result is certain once all nodes have run for this long, and in any case after the longest wait: faults may
-/// keep a node away that knows more.
+/// The result is certain once all nodes have been able to reach each other for this long, and in any case after the
+/// longest wait: faults may keep a node away that knows more.
 const DECIDED: Duration = Duration::from_secs(7);
 const WAIT_MAX: Duration = Duration::from_secs(25);
 
@@ -101,12 +101,20 @@ impl Run {
                 return Outcome::Conflict;
             }
             let are_ready = all.iter().all(|reasons| reasons.as_ref().is_some_and(Vec::is_empty));
-            ready = if are_ready { ready + LOOK } else { Duration::ZERO };
-            together = if all.iter().all(Option::is_some) { together + LOOK } else { Duration::ZERO };
+            let are_together = all.iter().all(Option::is_some) && self.can_all_nodes_talk();
+            ready = if are_ready && are_together { ready + LOOK } else { Duration::ZERO };
+            together = if are_together { together + LOOK } else { Duration::ZERO };
             SimRuntime::sleep(LOOK).await;
             waited += LOOK;
         }
         Outcome::Accepted { missing: self.missing() }
+    }
+
+    /// True if no node is down or paused, and no link between nodes is cut.
+    fn can_all_nodes_talk(&self) -> bool {
+        let nodes = self.cluster.ids();
+        let is_cut = |from: NodeId, to: NodeId| self.cluster.hub().is_cut(Endpoint::node(from), Endpoint::node(to));
+        nodes.iter().all(|&from| self.cluster.is_awake(from) && nodes.iter().all(|&to| !is_cut(from, to)))
     }
 
     /// Rooms of which no running node has everything that was acknowledged.

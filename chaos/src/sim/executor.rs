@@ -235,7 +235,7 @@ impl DomainState {
 impl State {
     /// Pauses the tasks of `domain`, as SIGSTOP does, or resumes them. Time goes on either way.
     pub(crate) fn pause(&mut self, domain: Domain, on: bool) {
-        if on == self.domains[domain.0].held.is_some() {
+        if on == self.is_paused(domain) {
             return;
         }
         if !on {
@@ -246,6 +246,10 @@ impl State {
         let (held, ready): (Vec<u64>, Vec<u64>) = std::mem::take(&mut self.ready).into_iter().partition(stands);
         self.ready = ready.into();
         self.domains[domain.0].held = Some(held);
+    }
+
+    pub(crate) fn is_paused(&self, domain: Domain) -> bool {
+        self.domains[domain.0].held.is_some()
     }
 
     fn wake(&mut self, id: u64) {

@@ -96,6 +96,11 @@ impl Handle {
         self.shared.lock().pause(domain, on);
     }
 
+    /// True while the tasks of `domain` are paused.
+    pub fn is_paused(&self, domain: Domain) -> bool {
+        self.shared.lock().is_paused(domain)
+    }
+
     /// Nanoseconds since the run began.
     pub fn now_nanos(&self) -> u64 {
         self.shared.lock().now - EPOCH_NANOS

@@ -360,6 +360,12 @@ impl Cluster {
         running.into_iter().for_each(|domain| self.inner.handle.pause(domain, false));
     }
 
+    /// True while a node's process runs and is not paused.
+    pub fn is_awake(&self, id: NodeId) -> bool {
+        let domain = self.lock().slots.get(&id).and_then(|slot| Some(slot.running.as_ref()?.domain));
+        domain.is_some_and(|domain| !self.inner.handle.is_paused(domain))
+    }
+
     /// True while a node's process runs.
     pub fn runs(&self, id: NodeId) -> bool {
         self.lock().slots.get(&id).is_some_and(|slot| slot.running.is_some())
