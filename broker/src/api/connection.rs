@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -58,6 +58,7 @@ struct Inner {
     public: Arc<Semaphore>,
     long_streams: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    first_feed_at: OnceLock<Duration>,
 }
 
 impl Connections {
@@ -86,6 +87,7 @@ impl Connections {
             public: Arc::new(Semaphore::new(PUBLIC_MAX)),
             long_streams: Arc::new(Semaphore::new(LONG_STREAMS_PER_CONNECTION_MAX)),
             reads: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
+            first_feed_at: OnceLock::new(),
         })))
     }
 
@@ -109,6 +111,11 @@ impl Connection {
     /// The source: an IPv4 address, or an IPv6 /64.
     pub fn source(&self) -> IpAddr {
         self.0.source
+    }
+
+    /// Notes that a stream which the node feeds begins at `now`, and returns the time since the first one began.
+    pub(super) fn note_feed(&self, now: Duration) -> Duration {
+        now.saturating_sub(*self.0.first_feed_at.get_or_init(|| now))
     }
 
     /// The users who have signed in at the same port, with their numbers of connections.

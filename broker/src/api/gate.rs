@@ -23,7 +23,7 @@ use unibus_proto::progress::{CALL_DURATION_MAX, HEADER};
 use unibus_raft_store::env::{Env, sleep};
 
 use super::connection::{Connection, SignInPermit};
-use super::progress::{Activity, Shape, report};
+use super::progress::{Activity, Beat, Shape, report};
 use super::status::explained;
 use super::{LocalCaller, to_status};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -118,12 +118,14 @@ pub(super) async fn pass<E: Env>(State(service): State<Service<E>>, request: Req
     let activity = Activity::default();
     let mut request = request.map(|body| activity.observe(body));
     request.extensions_mut().insert(activity.clone());
+    let connection = request.extensions().get::<Connection>().filter(|_| rpc == Rpc::Stream(Shape::Feed));
+    let beat = connection.map(|connection| Beat::of_age(connection.note_feed(service.shards().since_boot())));
 
     let response = Box::pin(respond(service, rpc, activity.clone(), request, next));
     match rpc {
         _ if !wants_progress => response.await,
-        Rpc::Stream(shape) => report::<E>(shape, activity, response).await,
-        Rpc::SignIn | Rpc::Unary => report::<E>(Shape::Unary, activity, response).await,
+        Rpc::Stream(shape) => report::<E>(shape, beat, activity, response).await,
+        Rpc::SignIn | Rpc::Unary => report::<E>(Shape::Unary, None, activity, response).await,
     }
 }
 

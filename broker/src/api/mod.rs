@@ -14,6 +14,7 @@ mod devices;
 mod enrollment;
 mod erasure;
 mod gate;
+mod gather;
 mod grants;
 mod invitations;
 mod keyrings;

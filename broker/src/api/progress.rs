@@ -1,6 +1,5 @@
 //! Tracks whether a call makes progress, and sends [progress frames](unibus_proto::progress) to callers that ask for them.
 
-use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -16,7 +15,7 @@ use http::HeaderValue;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body::{Frame, SizeHint};
 use unibus_proto::progress::{EARLY, FRAME, HEADER, INTERVAL, ON, STREAM_INTERVAL};
-use unibus_raft_store::env::{Env, sleep, timeout};
+use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep, timeout};
 
 type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
@@ -87,9 +86,29 @@ pub(super) enum Shape {
     Feed,
 }
 
+/// The moments at which all feeds of a connection send their frames, so that they share one wake-up and one packet.
+pub(super) struct Beat<E: Env> {
+    noted: InstantOf<E>,
+    /// Time from the first beat until `noted`.
+    age: Duration,
+}
+
+impl<E: Env> Beat<E> {
+    /// A beat that began `age` ago.
+    pub fn of_age(age: Duration) -> Self {
+        Self { noted: now::<E>(), age }
+    }
+
+    fn until_next(&self) -> Duration {
+        let since_last = (self.age + self.noted.elapsed()).as_nanos() % STREAM_INTERVAL.as_nanos();
+        STREAM_INTERVAL - Duration::from_nanos_u128(since_last)
+    }
+}
+
 /// The response of `answer` with progress frames. If `answer` is slow, the headers are sent before it.
 pub(super) async fn report<E: Env>(
     shape: Shape,
+    beat: Option<Beat<E>>,
     activity: Activity,
     mut answer: BoxFuture<'static, Response>,
 ) -> Response {
@@ -97,9 +116,8 @@ pub(super) async fn report<E: Env>(
         Shape::Answers => Some((&mut answer).await),
         Shape::Unary | Shape::Feed => timeout::<E, _>(INTERVAL, &mut answer).await,
     };
-    let reporting = |answer, body| {
-        Body::new(Reporting::<E> { answer, body, shape, activity, seen: 0, timer: None, env: PhantomData })
-    };
+    let reporting =
+        |answer, body| Body::new(Reporting::<E> { answer, body, shape, beat, activity, seen: 0, timer: None });
     let Some(mut response) = answered else {
         let mut response = Response::new(reporting(Some(answer), Body::empty()));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -116,15 +134,15 @@ fn is_refusal(response: &Response) -> bool {
 }
 
 /// A response body with progress frames. They fall between messages, as tonic puts whole messages into each frame.
-struct Reporting<E> {
+struct Reporting<E: Env> {
     /// The call, until it has returned the body.
     answer: Option<BoxFuture<'static, Response>>,
     body: Body,
     shape: Shape,
+    beat: Option<Beat<E>>,
     activity: Activity,
     seen: u64,
     timer: Option<BoxFuture<'static, ()>>,
-    env: PhantomData<fn() -> E>,
 }
 
 impl<E: Env> Reporting<E> {
@@ -143,8 +161,12 @@ impl<E: Env> Reporting<E> {
         http_body::Body::poll_frame(Pin::new(&mut self.body), cx)
     }
 
-    fn interval(&self) -> Duration {
-        if self.shape == Shape::Feed { STREAM_INTERVAL } else { INTERVAL }
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let interval = if self.shape == Shape::Feed { STREAM_INTERVAL } else { INTERVAL };
+        let start = || sleep::<E>(self.beat.as_ref().map_or(interval, Beat::until_next)).boxed();
+        ready!(self.timer.get_or_insert_with(start).poll_unpin(cx));
+        self.timer = None;
+        Poll::Ready(())
     }
 }
 
@@ -157,13 +179,38 @@ impl<E: Env> http_body::Body for Reporting<E> {
         if let Poll::Ready(frame) = this.poll_answer(cx) {
             return Poll::Ready(frame);
         }
-        let interval = this.interval();
         loop {
-            ready!(this.timer.get_or_insert_with(|| sleep::<E>(interval).boxed()).poll_unpin(cx));
-            this.timer = None;
+            ready!(this.poll_timer(cx));
             if this.shape == Shape::Feed || this.activity.is_progressing(&mut this.seen) {
                 return Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(FRAME)))));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures::{StreamExt, stream};
+
+    use super::*;
+    use crate::api::connection::Connections;
+    use crate::env::ProductionEnv;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_feeds_of_a_connection_send_their_frames_together_once_a_second() {
+        let connection = Arc::new(Connections::default()).open(Ipv4Addr::LOCALHOST.into()).expect("there is room");
+        let start = now::<ProductionEnv>();
+        let frames_of_feed_from = async |begins_ms| {
+            sleep::<ProductionEnv>(Duration::from_millis(begins_ms)).await;
+            let beat = Beat::<ProductionEnv>::of_age(connection.note_feed(start.elapsed()));
+            let silent = Response::new(Body::from_stream(stream::pending::<std::io::Result<Bytes>>()));
+            let response = report(Shape::Feed, Some(beat), Activity::default(), async { silent }.boxed()).await;
+            let frames = response.into_body().into_data_stream().take(2);
+            frames.map(|_| start.elapsed().as_millis()).collect::<Vec<_>>().await
+        };
+        let frames = tokio::join!(frames_of_feed_from(200), frames_of_feed_from(900), frames_of_feed_from(1_500));
+        assert_eq!(<[_; 3]>::from(frames), [[1_200, 2_200], [1_200, 2_200], [2_200, 3_200]]);
     }
 }

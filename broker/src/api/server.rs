@@ -21,6 +21,7 @@ use tonic::transport::server::{Connected, Router, Server};
 use unibus_proto::limits::STREAMS_PER_CONNECTION_MAX;
 
 use super::connection::{Connection, Connections, NOT_SIGNED_IN_MAX};
+use super::gather::Gathering;
 use crate::env::listen;
 use crate::setup::tls::ClientTls;
 
@@ -191,7 +192,7 @@ impl ConnectionCount {
 
 /// A client's connection; counted while it is open, closed when its time is over.
 struct ClientStream {
-    tls: TlsStream<TcpStream>,
+    tls: Gathering<TlsStream<TcpStream>>,
     connection: Connection,
     ends: Instant,
     is_bounded: bool,
@@ -202,7 +203,7 @@ impl ClientStream {
     fn new(tls: TlsStream<TcpStream>, connection: Connection, lifetimes: Lifetimes) -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + lifetimes.sign_in));
-        Self { tls, connection, ends: now + lifetimes.whole, is_bounded: false, timer }
+        Self { tls: Gathering::new(tls), connection, ends: now + lifetimes.whole, is_bounded: false, timer }
     }
 
     /// Checked at each read and write, so that a client that does not read is closed too.
