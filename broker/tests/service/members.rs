@@ -176,7 +176,9 @@ async fn a_node_that_still_catches_up_in_a_group_leads_none() {
     let add = AddNodeRequest { request_id: unique(16), node: "n4".into() };
     cluster.service(1).add_node(&Caller::Local, add).await.unwrap();
     let open_here = new.store().group(open).expect("it has every group");
-    eventually("it votes in the others", || open_here.votes() && open_here.leader().is_some()).await;
+    let meta_here = new.store().group(GroupId(0)).expect("it has every group");
+    eventually("it votes in the others", || meta_here.votes() && open_here.votes() && open_here.leader().is_some())
+        .await;
     let leader = cluster.service(open_here.leader().unwrap().0 as usize);
     let to = TransferLeaderRequest { group: open.0, to: 4 };
     let refused = leader.transfer_leader(&Caller::Local, to).await.expect_err("it is busy");
