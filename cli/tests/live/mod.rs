@@ -11,4 +11,5 @@ mod rooms;
 mod slow_line;
 mod state_api;
 mod subscribe;
+mod unread;
 mod worker;

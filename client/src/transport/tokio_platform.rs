@@ -30,9 +30,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout lets a ping queue behind 1 MiB at 1 Mbit/s.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Room for a full subscriber queue in flight (4 MiB), with space for other answers beside it.
+/// Room for a full subscriber queue in flight (4 MiB).
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// Unread bytes count against the connection too. So that no stream holds up another, this has room for the windows of
+/// all calls, and of as many subscriptions.
+const CONNECTION_WINDOW_BYTES: u32 = 2 * REQUESTS_PER_CONNECTION_MAX as u32 * STREAM_WINDOW_BYTES;
 /// Largest frame. A batch of a subscription fits into few frames; an answer on the same connection waits for one at
 /// most.
 const FRAME_BYTES_MAX: u32 = 64 << 10;

@@ -27,7 +27,7 @@ const (
 	attemptMax = 2 * time.Minute
 	// The largest batch has 4 MiB, and its envelope a little more.
 	responseBytesMax = 5 << 20
-	// The windows are those of the nodes and the other SDKs: a stream carries 110 Mbit/s over a round trip of 300 ms.
+	// The windows are those of the nodes: a stream carries 110 Mbit/s over a round trip of 300 ms.
 	// They are fixed, because gRPC would otherwise measure the line with a ping after nearly every answer.
 	streamWindowBytes     = 4 << 20
 	connectionWindowBytes = 8 << 20
