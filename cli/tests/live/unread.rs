@@ -2,6 +2,7 @@
 
 use tokio::time::timeout;
 use unibus_client::proto::files::{Identity, Profile};
+use unibus_client::proto::subject::Subject;
 use unibus_client::{Client, ClientConfig, Item, Start, SubscribeOptions, TokioPlatform};
 
 use crate::node::{Node, PATIENCE};
@@ -24,7 +25,8 @@ fn unread_subscriptions_do_not_hold_up_another_one() {
     let test = async {
         let platform = TokioPlatform::from_ca_file(&profile.ca).unwrap();
         let client = Client::unconnected(platform, config, Identity::load(&profile.identity).unwrap());
-        let publisher = client.publisher(&"logs".parse().unwrap()).open().await.unwrap();
+        let room: Subject = "logs".parse().unwrap();
+        let publisher = client.publisher(&room).open().await.unwrap();
         for _ in 0..MESSAGES {
             publisher.send(vec![7; BODY_BYTES]).await.unwrap();
         }
