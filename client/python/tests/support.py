@@ -40,6 +40,9 @@ class Cluster:
         node = int((self.home / "unibus-dev/n1/pid").read_text().split()[0])
         os.kill(node, signal.SIGSTOP)
         try:
+            # The other threads go on answering until the main one has taken the signal.
+            while "T (stopped)" not in Path(f"/proc/{node}/status").read_text():
+                time.sleep(0.005)
             yield
         finally:
             os.kill(node, signal.SIGCONT)

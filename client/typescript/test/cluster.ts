@@ -8,6 +8,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, test, type TestContext } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { type Bus, connect, type EnsureRoomOptions, type Message, type Room, UnibusError } from "unibus";
@@ -99,6 +100,10 @@ export async function duringOutage(work: () => Promise<void>): Promise<void> {
   const pid = Number.parseInt(readFileSync(join(home, "dev/n1/pid"), "utf8"));
   process.kill(pid, "SIGSTOP");
   try {
+    // The other threads go on answering until the main one has taken the signal.
+    while (!readFileSync(`/proc/${pid}/status`, "utf8").includes("T (stopped)")) {
+      await setTimeout(5);
+    }
     await work();
   } finally {
     process.kill(pid, "SIGCONT");
