@@ -9,6 +9,7 @@ pub(crate) use portable::*;
 mod linux {
     use std::fs::{self, File};
     use std::io;
+    use std::net::{Ipv4Addr, UdpSocket};
     use std::num::NonZeroU64;
     use std::os::fd::AsRawFd;
 
@@ -61,6 +62,13 @@ mod linux {
     pub(crate) fn open_files_max() -> Option<u64> {
         fs::read_to_string("/proc/sys/fs/nr_open").ok()?.trim().parse().ok()
     }
+
+    /// Bytes of the largest IP packet that reaches 127.0.0.1.
+    pub(crate) fn loopback_mtu() -> Option<u32> {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+        socket.connect(socket.local_addr().ok()?).ok()?;
+        rustix::net::sockopt::ip_mtu(&socket).ok()
+    }
 }
 
 /// Slower or less informed than on Linux, but as durable.
@@ -96,6 +104,10 @@ mod portable {
     }
 
     pub(crate) fn open_files_max() -> Option<u64> {
+        None
+    }
+
+    pub(crate) fn loopback_mtu() -> Option<u32> {
         None
     }
 }

@@ -28,6 +28,23 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
 }
 
 #[test]
+fn demo_works_on_a_loopback_interface_with_small_packets() {
+    let isolated = || {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-c", r#"PATH=$PATH:/sbin ip link set lo up mtu 1500 && exec "$@""#, "sh"]);
+        command
+    };
+    if !isolated().arg("true").status().is_ok_and(|status| status.success()) {
+        return eprintln!("SKIPPED: a loopback interface with small packets (it needs root, unshare and ip)");
+    }
+
+    let mut program = isolated();
+    program.arg(node());
+    let demo = Dev::start_command(program, "demo", Rc::new(tempfile::tempdir().unwrap()), "dev");
+    assert!(demo.said().contains("admin\ta first message"), "{}", demo.said());
+}
+
+#[test]
 fn demo_without_unibusctl_starts_nothing() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let alone = home.path().join("unibus-node");

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::args::Dev;
 use crate::api::admin::STARTING;
 use crate::env::SystemRng;
+use crate::os;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::plan::{self, ClusterFile, Host, Tuning};
 use child::Child;
@@ -33,8 +34,10 @@ const READY_PATIENCE: Duration = Duration::from_secs(60);
 /// Time after which the missing nodes are printed.
 const READY_USUAL: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// Size of a datagram. The loopback interface carries larger ones, but the kernel takes ten of these at once.
+/// Size of a datagram. Most loopback interfaces carry larger ones, but the kernel takes ten of these at once.
 const LOOPBACK_MTU: u16 = 6_500;
+/// The headers of IPv4 and UDP.
+const HEADER_BYTES: u16 = 28;
 
 /// Runs the nodes until Ctrl-C.
 pub async fn run(args: &Dev) -> Result<(), String> {
@@ -159,7 +162,8 @@ fn wipe(dir: &Path) -> Result<(), String> {
 
 fn create(dir: &Path, nodes: u8) -> Result<(), String> {
     let cluster = cluster_file(nodes).map_err(|error| format!("find free ports: {error}"))?;
-    let tuning = Tuning { initial_mtu: Some(LOOPBACK_MTU), ..Tuning::default() };
+    let fits = os::loopback_mtu().is_none_or(|mtu| mtu >= u32::from(LOOPBACK_MTU + HEADER_BYTES));
+    let tuning = Tuning { initial_mtu: fits.then_some(LOOPBACK_MTU), ..Tuning::default() };
     plan::write(&cluster, dir, &SystemRng::default(), &tuning).map(drop).map_err(|error| error.to_string())
 }
 
