@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 use unibus_client::{ErrorCode, Item, Messages, Start};
 use unibus_proto::position::Sequence;
 
@@ -22,6 +22,8 @@ const KEPT_MAX: usize = 1_024;
 const KEPT_BYTES_MAX: usize = 2 << 20;
 /// Messages that a follower gets at a time.
 const TOGETHER_MAX: usize = 64;
+/// Stored messages that the followers of a room read at a time, in equal shares. Each page costs round trips to a node.
+const STORED_TOGETHER: usize = 1_024;
 /// Messages that arrived together after which followers are notified.
 const READY_MAX: usize = 256;
 /// Pause before a cluster that could not answer is asked again.
@@ -171,7 +173,7 @@ impl Room {
     pub async fn follow(self: &Arc<Self>, from: Option<u64>) -> Result<Follower> {
         let tail = self.newest().await?;
         let next = from.filter(|_| self.is_stored).unwrap_or_else(|| locked(&tail.ring).next);
-        Ok(Follower { room: self.clone(), changed: tail.changed.clone(), tail, next })
+        Ok(Follower { room: self.clone(), changed: tail.changed.clone(), tail, next, reading: JoinSet::new() })
     }
 }
 
@@ -181,6 +183,8 @@ pub struct Follower {
     tail: Arc<Tail>,
     changed: watch::Receiver<()>,
     next: u64,
+    /// The stored page at `next`, while it is being read.
+    reading: JoinSet<Result<Page>>,
 }
 
 impl Follower {
@@ -195,8 +199,7 @@ impl Follower {
                     return Ok(entries);
                 }
                 Found::Behind(_) if self.room.is_stored => {
-                    let start = Start::Sequence(Sequence(self.next));
-                    let Page { entries, next } = self.room.history(start, TOGETHER_MAX).await?;
+                    let Page { entries, next } = self.stored_page().await?;
                     if next <= self.next {
                         // The node lags behind the one that delivers the newest messages.
                         tokio::time::sleep(PAUSE).await;
@@ -211,6 +214,19 @@ impl Follower {
                 Found::Nothing => drop(self.changed.changed().await),
             }
         }
+    }
+
+    /// Reads in a task, so that a page also arrives if it takes longer than the caller waits at a time.
+    async fn stored_page(&mut self) -> Result<Page> {
+        if self.reading.is_empty() {
+            let room = self.room.clone();
+            let start = Start::Sequence(Sequence(self.next));
+            let followers = Arc::strong_count(&self.tail);
+            let count = TOGETHER_MAX.max(STORED_TOGETHER / followers);
+            self.reading.spawn(async move { room.history(start, count).await });
+        }
+        let read = self.reading.join_next().await.expect("a page is being read");
+        read.map_err(|error| Failure::of_code(ErrorCode::Internal, format!("read {}: {error}", self.room.subject)))?
     }
 
     /// The sequence at which this follower must continue, if a restore has lost entries before its position.
