@@ -270,7 +270,8 @@ func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) 
 }
 
 func (r *Room) copyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
-	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd()) {
+	oneEntry := func(o *readOptions) { o.entriesMax = 1 }
+	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd(), oneEntry) {
 		if err == nil && m.Sequence == sequence {
 			_, err = m.Body()
 		}

@@ -27,10 +27,11 @@ const (
 type ReadOption func(*readOptions)
 
 type readOptions struct {
-	start    *v1.StartFrom
-	after    string
-	untilEnd bool
-	onReady  func()
+	start      *v1.StartFrom
+	after      string
+	untilEnd   bool
+	entriesMax uint32
+	onReady    func()
 }
 
 var (
@@ -200,6 +201,7 @@ func (s *subscription) stream(ctx context.Context) error {
 		Filter:      s.filter,
 		Start:       s.start,
 		UntilEnd:    s.untilEnd,
+		EntriesMax:  s.entriesMax,
 		HeartbeatMs: heartbeatMs,
 		History:     s.history,
 	}

@@ -130,6 +130,29 @@ async fn until_end_stops_at_the_head_of_the_moment_on_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_of_entries_ends_a_room_before_its_head() {
+    let cluster = Cluster::start(1).await;
+    let alice = cluster.user("alice", 1).await;
+    let room = alice.create("ops.page").await;
+    publish_in_background(&alice, &room, 1, 9).await.unwrap();
+    let page = |first| SubscribeRequest {
+        filter: "ops.page".into(),
+        start: Some(StartFrom { from: Some(start_from::From::Sequence(first)) }),
+        until_end: true,
+        entries_max: 4,
+        ..SubscribeRequest::default()
+    };
+
+    for (first, next) in [(0, 4), (4, 8), (8, 10), (10, 10)] {
+        let mut reader = alice.subscribe_with(page(first)).await.unwrap();
+        assert_eq!(reader.drain().await, ((first..next).collect(), None));
+        assert_eq!(reader.caught_up.unwrap().positions[0].next_sequence, next);
+    }
+    let endless = alice.subscribe_with(SubscribeRequest { until_end: false, ..page(0) }).await;
+    assert_eq!(endless.err().expect("a limit needs an end").code, ErrorCode::Invalid);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_starts_where_it_is_told() {
     let cluster = Cluster::start(1).await;
     let alice = cluster.user("alice", 1).await;

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::Subject;
-use unibus_client::{Client, ClientConfig, ErrorCode, Item, Start, SubscribeOptions, TokioPlatform};
+use unibus_client::{Client, ClientConfig, Entry, ErrorCode, Item, Start, SubscribeOptions, TokioPlatform, Unibus};
 
 use crate::node::{Node, PATIENCE};
 
@@ -110,6 +110,51 @@ fn a_file_is_downloaded_once() {
         }
         assert!(read == content);
         assert!(line.bytes.load(Relaxed) < LARGE * 11 / 10);
+    });
+}
+
+#[test]
+fn a_page_does_not_download_the_messages_behind_it() {
+    run("30s", PATIENCE, async |Setup { room, line, slow, fast }| {
+        for bytes in 1..=20 {
+            publish(&fast, &room, bytes).await;
+        }
+        publish(&fast, &room, LARGE).await;
+        let bus = Unibus::from_client(slow).keys_in_memory();
+
+        let first = bus.read("jobs", Start::Earliest, 10).await.unwrap();
+        let second = bus.read("jobs", Start::Sequence(first.next), 10).await.unwrap();
+        let Entry::Message(last) = bus.read_one("jobs", 20).await.unwrap() else { panic!("a message") };
+        // This answer queues behind all that the node has sent.
+        bus.room("jobs").await.unwrap();
+
+        let sizes = first.messages.iter().chain(&second.messages).map(|opened| opened.message.body.len());
+        assert_eq!(sizes.collect::<Vec<_>>(), (1..=20).collect::<Vec<_>>());
+        assert_eq!(last.message.body.len(), 20);
+        let carried = line.bytes.load(Relaxed);
+        assert!(carried < LARGE / 10, "the line carried {carried} bytes");
+    });
+}
+
+#[test]
+fn a_page_fills_across_entries_that_are_no_messages() {
+    run("30s", PATIENCE, async |Setup { room, slow, fast, .. }| {
+        for bytes in 1..=3 {
+            for _ in 0..7 {
+                let mut writer = fast.write_blob(&room, "file").await.unwrap();
+                writer.write(b"a part").await.unwrap();
+                writer.finish().await.unwrap();
+            }
+            publish(&fast, &room, bytes).await;
+        }
+        let bus = Unibus::from_client(slow).keys_in_memory();
+
+        let mut start = Start::Earliest;
+        for expected in [&[8, 16][..], &[24], &[]] {
+            let page = bus.read("jobs", start, 2).await.unwrap();
+            assert_eq!(page.messages.iter().map(|opened| opened.message.sequence.0).collect::<Vec<_>>(), expected);
+            start = Start::Sequence(page.next);
+        }
     });
 }
 

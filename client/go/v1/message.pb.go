@@ -1757,7 +1757,10 @@ type SubscribeRequest struct {
 	HeartbeatMs uint32 `protobuf:"varint,5,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	// The history in which the positions of `resume` were read (see RestoreService): that of the last Heartbeat.restore,
 	// or 0 if an earlier stream began without one. Not set: the positions are taken as they are.
-	History       *uint64 `protobuf:"fixed64,6,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	History *uint64 `protobuf:"fixed64,6,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
+	// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
+	EntriesMax    uint32 `protobuf:"varint,7,opt,name=entries_max,json=entriesMax,proto3" json:"entries_max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1830,6 +1833,13 @@ func (x *SubscribeRequest) GetHeartbeatMs() uint32 {
 func (x *SubscribeRequest) GetHistory() uint64 {
 	if x != nil && x.History != nil {
 		return *x.History
+	}
+	return 0
+}
+
+func (x *SubscribeRequest) GetEntriesMax() uint32 {
+	if x != nil {
+		return x.EntriesMax
 	}
 	return 0
 }
@@ -2440,14 +2450,16 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\xf2\x01\n" +
+	"\bEarliest\"\x93\x02\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
 	"\x06resume\x18\x03 \x03(\v2\x17.unibus.v1.RoomPositionR\x06resume\x12\x1b\n" +
 	"\tuntil_end\x18\x04 \x01(\bR\buntilEnd\x12!\n" +
 	"\fheartbeat_ms\x18\x05 \x01(\rR\vheartbeatMs\x12\x1d\n" +
-	"\ahistory\x18\x06 \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	"\ahistory\x18\x06 \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x1f\n" +
+	"\ventries_max\x18\a \x01(\rR\n" +
+	"entriesMaxB\n" +
 	"\n" +
 	"\b_history\"\xf1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +

@@ -12,8 +12,7 @@ use super::{Unibus, filter_of, subject};
 use crate::e2e::{Opened, SavedKeys, Sealer};
 use crate::transport::platform::Platform;
 use crate::{
-    Client, Error, Item, Received, RoomKey, RosterChange, Seen, Start, SubscribeOptions, Subscription, TokioPlatform,
-    in_same_trace,
+    Client, Error, Item, Received, RoomKey, RosterChange, Seen, Start, Subscription, TokioPlatform, in_same_trace,
 };
 
 /// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
@@ -147,7 +146,7 @@ impl Reader {
     /// # }
     /// ```
     pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
-        let mut subscription = self.subscribe(room, from).await?;
+        let mut subscription = self.subscribe(room, from, count).await?;
         let mut items = Vec::new();
         let mut left = count;
         let mut bytes = 0;
@@ -182,7 +181,7 @@ impl Reader {
     /// ```
     pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
         let sequence = Sequence(sequence);
-        let mut subscription = self.subscribe(room, Start::Sequence(sequence)).await?;
+        let mut subscription = self.subscribe(room, Start::Sequence(sequence), 1).await?;
         Ok(match subscription.next().await.transpose()? {
             Some(Item::Message(message)) if message.sequence == sequence => {
                 let opened = self.open(vec![message]).await?.pop();
@@ -226,9 +225,8 @@ impl Reader {
         Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
-    async fn subscribe(&self, room: &str, from: Start) -> Result<Subscription<TokioPlatform>, Error> {
-        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        self.client.subscribe(&filter_of(&subject(room)?), from, options).await
+    async fn subscribe(&self, room: &str, from: Start, count: usize) -> Result<Subscription<TokioPlatform>, Error> {
+        self.client.subscribe_to_page(&filter_of(&subject(room)?), from, count).await
     }
 
     /// Opens items in a task of its own, because decryption must run to its end even if the caller stops waiting.

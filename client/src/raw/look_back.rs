@@ -9,7 +9,7 @@ use unibus_proto::v1::{Delivery, Room, delivery};
 
 use crate::raw::rooms::RoomKey;
 use crate::transport::platform::Platform;
-use crate::{Client, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
+use crate::{Client, Error, ErrorCode, Item, Received, Start};
 
 /// Entries that are read together.
 const TOGETHER: u64 = 256;
@@ -58,9 +58,7 @@ impl<P: Platform> Client<P> {
     /// The message at a place, as the nodes store it; `None` if that entry is no message.
     pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
         let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
-        let patience = Some(self.core.config.patience);
-        let options = SubscribeOptions { until_end: true, patience, ..SubscribeOptions::default() };
-        let mut items = self.subscribe(&filter, Start::Sequence(sequence), options).await?;
+        let mut items = self.subscribe_to_page(&filter, Start::Sequence(sequence), 1).await?;
         Ok(match items.next().await.transpose()? {
             Some(Item::Message(message)) if message.sequence == sequence => Some(message),
             _ => None,

@@ -5203,6 +5203,10 @@ pub struct SubscribeRequest {
     /// or 0 if an earlier stream began without one. Not set: the positions are taken as they are.
     #[prost(fixed64, optional, tag = "6")]
     pub history: ::core::option::Option<u64>,
+    /// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
+    /// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
+    #[prost(uint32, tag = "7")]
+    pub entries_max: u32,
 }
 /// An item of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -15,6 +15,7 @@
 //! ends when a node has delivered everything that it knows *and* each room has reached that head: a lagging node, or
 //! a failover half way, never makes it end early. Messages that were stored meanwhile may be delivered too.
 
+mod demand;
 mod entry;
 mod item;
 mod seen;
@@ -44,6 +45,7 @@ use crate::transport::link::{Watch, until};
 use crate::transport::nodes::{Node, Seat, Target};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Position};
+use demand::Demand;
 use track::{Queue, Track};
 
 unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
@@ -110,6 +112,8 @@ pub struct Subscription<P: Platform> {
     track: Track,
     /// Heads that must be reached; only with `until_end`.
     ends: BTreeMap<RoomId, u64>,
+    /// Set if the reader will stop after a few messages.
+    demand: Option<Demand>,
     queue: Queue,
     connection: Option<Connection>,
     /// No node has more to deliver.
@@ -131,7 +135,7 @@ impl<P: Platform> Client<P> {
         start: Start,
         options: SubscribeOptions,
     ) -> Result<Subscription<P>, Error> {
-        self.subscribe_after(filter, start, options, None).await
+        self.open_subscription(filter, start, options, None, None).await
     }
 
     /// Like [`subscribe`](Self::subscribe). With a position, `filter` must be the subject of that position's room.
@@ -141,6 +145,28 @@ impl<P: Platform> Client<P> {
         start: Start,
         options: SubscribeOptions,
         after: Option<Position>,
+    ) -> Result<Subscription<P>, Error> {
+        self.open_subscription(filter, start, options, after, None).await
+    }
+
+    /// Subscribes until the end of a room, but downloads little more than its next `count` messages.
+    pub(crate) async fn subscribe_to_page(
+        &self,
+        room: &SubjectFilter,
+        start: Start,
+        count: usize,
+    ) -> Result<Subscription<P>, Error> {
+        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
+        self.open_subscription(room, start, options, None, Some(Demand::new(count))).await
+    }
+
+    async fn open_subscription(
+        &self,
+        filter: &SubjectFilter,
+        start: Start,
+        options: SubscribeOptions,
+        after: Option<Position>,
+        demand: Option<Demand>,
     ) -> Result<Subscription<P>, Error> {
         let mut track = Track::new(start, &options.resume);
         if let Some(Position { room_id, history, sequence }) = after {
@@ -154,6 +180,7 @@ impl<P: Platform> Client<P> {
             track,
             options,
             ends,
+            demand,
             queue: Queue::new(),
             connection: None,
             over: false,
@@ -219,6 +246,9 @@ impl<P: Platform> Subscription<P> {
         }
         let item = self.track.take(&mut self.queue)?;
         self.failed = item.as_ref().is_err_and(|error| error.cut().is_none());
+        if let (Some(demand), Ok(Item::Message(_))) = (&mut self.demand, &item) {
+            demand.note_message();
+        }
         Some(item)
     }
 
@@ -336,6 +366,12 @@ impl<P: Platform> Subscription<P> {
             return Ok(());
         }
         if !self.track.reached(&self.ends) {
+            if let Some(demand) = &mut self.demand
+                && demand.note_end(self.track.positions(&self.queue))
+            {
+                self.connection = None;
+                return Ok(());
+            }
             // A room that can no longer be read has no end to wait for.
             let heads = self.client.heads(&self.filter).await?;
             self.ends.retain(|room, _| heads.contains_key(room));
@@ -429,7 +465,9 @@ impl<P: Platform> Subscription<P> {
         let seat = self.core.nodes().seat(&self.core.platform, node);
         let watch = seat.link.watch();
         let rpc = Rpc::new(&watch, authorization);
-        let request = rpc.request(self.track.request(&self.filter, self.options.until_end));
+        let mut request = self.track.request(&self.filter, self.options.until_end);
+        request.entries_max = self.demand.as_ref().map_or(0, Demand::entries_max);
+        let request = rpc.request(request);
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });
         match watch.until_silent(&self.core.platform, self.core.silence_limit(&node.link), opening).await {

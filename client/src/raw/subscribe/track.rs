@@ -72,6 +72,7 @@ impl Track {
             until_end,
             heartbeat_ms: 0,
             history: self.history,
+            entries_max: 0,
         }
     }
 

@@ -39,6 +39,8 @@ pub struct Subscription<E: Env> {
     single: Option<RoomId>,
     start: From,
     until_end: bool,
+    /// The number of entries after which a room ends before its head.
+    entries_max: Option<u64>,
     mailbox: Arc<Mailbox>,
     woken: mpsc::Receiver<()>,
     registration: Registration,
@@ -85,7 +87,7 @@ struct Followed<E: Env> {
     wanted: u64,
     /// Set while a room that starts at its oldest entry has delivered nothing: the floor may move the start.
     may_move: bool,
-    /// The sequence after the head at the time of subscribing, until it is reached.
+    /// The sequence after the head at the time of subscribing, or after `entries_max` entries, until it is reached.
     target: Option<u64>,
     mode: Mode,
     /// Listening to an ephemeral room, while the user is a member.
@@ -98,6 +100,7 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let (user, _) = caller.user()?;
         let filter: SubjectFilter = request.filter.parse()?;
+        let entries_max = entries_max(&request)?;
         let mut resume = position::resumed(&request)?;
         let restore = self.move_to_cuts(user, request.history, &mut resume).await?;
         let (mailbox, woken) = Mailbox::new();
@@ -110,6 +113,7 @@ impl<E: Env> Service<E> {
             single: None,
             start: start(request.start.as_ref()),
             until_end: request.until_end,
+            entries_max,
             mailbox,
             woken,
             registration,
@@ -131,6 +135,16 @@ impl<E: Env> Service<E> {
         }
         subscription.open(&resume).await?;
         Ok(subscription)
+    }
+}
+
+fn entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
+    match request.entries_max {
+        0 => Ok(None),
+        limit if request.until_end => Ok(Some(limit.into())),
+        limit => Err(Failure::invalid(format!(
+            "entries_max: found {limit}, expected 0 in a subscription without an end; set until_end as well"
+        ))),
     }
 }
 
@@ -220,7 +234,8 @@ impl<E: Env> Subscription<E> {
             Some(&next) => self.check_resumed(&access, next).await?,
             None => self.service.start_position(&access, self.start).await?,
         };
-        let target = access.row.next_sequence;
+        let end = access.row.next_sequence;
+        let target = self.entries_max.map_or(end, |limit| end.min(next + limit));
         let may_move = resumed.is_none() && self.takes_what_is_kept();
         self.follow(access, next, may_move, (next < target).then_some(target)).await
     }

@@ -208,7 +208,8 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         let (shard, next) = (followed.shard, followed.next);
-        let entries = match self.service.read_timeline(shard, room, next, CHUNK_BYTES, PIECE_ENTRIES_MAX).await {
+        let count = self.entries_max.map_or(PIECE_ENTRIES_MAX, |limit| PIECE_ENTRIES_MAX.min(limit as usize));
+        let entries = match self.service.read_timeline(shard, room, next, CHUNK_BYTES, count).await {
             Err(failure) if failure.code == ErrorCode::OutOfRange => return self.below_floor(room, failure),
             read => read?,
         };
