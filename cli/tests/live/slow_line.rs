@@ -159,6 +159,20 @@ fn a_page_fills_across_entries_that_are_no_messages() {
 }
 
 #[test]
+fn a_call_behind_a_download_may_outlast_the_patience() {
+    run("30s", Duration::from_secs(4), async |Setup { room, line, slow, fast }| {
+        publish(&fast, &room, LARGE).await;
+        let queued = async {
+            line.has_carried(LARGE / 10).await;
+            slow.room(&room).await
+        };
+        let (range, found) = tokio::join!(slow.fetch(&room, 1, 1), queued);
+        assert_eq!(range.unwrap().deliveries.len(), 1);
+        assert_eq!(found.unwrap().head, 1);
+    });
+}
+
+#[test]
 fn a_job_does_not_expire_while_it_is_downloaded() {
     run("4s", PATIENCE, async |Setup { room, line, slow, fast }| {
         publish(&fast, &room, LARGE).await;

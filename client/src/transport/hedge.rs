@@ -48,26 +48,27 @@ impl<P: Platform> Core<P> {
             let next =
                 if beside { self.nodes().pick_beside(&self.platform, |address| asked.has(address)) } else { None };
             tokio::select! {
-                            biased;
-                            Some((node, answer)) = running.next() => match answer {
-                                Err(failure) if !is_final(&failure.1) => {
-                                    asked.failed.push((node, failure));
-                                    if running.is_empty() {
-                                        let (node, failure) = asked.failed.swap_remove(0);
-                                        return (node, Err(failure));
-                                    }
-                                }
-                                answer => {
-                                    self.note_outrun(&asked, &node, hedge, step);
-                                    return (node, answer);
-                                }
-                            },
-                            _ = until(&self.platform, || asked.hedge_at(hedge, self.config.answer_timeout), pending::<()>()), if next.is_some() => {
-                                if let Some(next) = next {
-            running.push(one(&mut asked, next));
-                                }
-                            }
+                biased;
+                Some((node, answer)) = running.next() => match answer {
+                    Err(failure) if !is_final(&failure.1) => {
+                        asked.failed.push((node, failure));
+                        if running.is_empty() {
+                            let (node, failure) = asked.failed.swap_remove(0);
+                            return (node, Err(failure));
                         }
+                    }
+                    answer => {
+                        self.note_outrun(&asked, &node, hedge, step);
+                        return (node, answer);
+                    }
+                },
+                _ = until(&self.platform, || asked.hedge_at(hedge, self.config.answer_timeout), pending::<()>()),
+                    if next.is_some() => {
+                    if let Some(next) = next {
+                        running.push(one(&mut asked, next));
+                    }
+                }
+            }
         }
     }
 

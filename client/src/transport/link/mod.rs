@@ -186,12 +186,15 @@ impl Watch {
         self.link.silent_at(begun.max(data_at), limit)
     }
 
-    /// The deadline `gives_up` of an attempt that began at `begun`, postponed while the attempt shows signs of life.
+    /// The deadline `gives_up` of an attempt that began at `begun`, postponed while the attempt shows signs of life, or
+    /// queues behind other calls that do.
     ///
     /// A node also sends progress frames during the two seconds in which it looks for a quorum. They prove progress
     /// only after `limit`, so an earlier deadline stays.
     pub fn postponed(&self, gives_up: Duration, begun: Duration, limit: Duration) -> Duration {
-        let is_alive = self.heard_at().is_some_and(|at| at > begun) && gives_up.saturating_sub(begun) >= limit;
+        let is_heard = self.heard_at().is_some_and(|at| at > begun);
+        let is_queued = self.link.readings().congested_at.is_some_and(|at| at > begun);
+        let is_alive = (is_heard || is_queued) && gives_up.saturating_sub(begun) >= limit;
         if is_alive { gives_up.max(self.silent_at(begun, limit).min(begun + CALL_DURATION_MAX)) } else { gives_up }
     }
 
