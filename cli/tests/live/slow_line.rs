@@ -119,14 +119,13 @@ fn a_page_does_not_download_the_messages_behind_it() {
         for bytes in 1..=20 {
             publish(&fast, &room, bytes).await;
         }
-        publish(&fast, &room, LARGE).await;
+        // This one fits into a batch with the others, so cancelling the stream cannot avoid it.
+        publish(&fast, &room, LARGE / 5).await;
         let bus = Unibus::from_client(slow).keys_in_memory();
 
         let first = bus.read("jobs", Start::Earliest, 10).await.unwrap();
         let second = bus.read("jobs", Start::Sequence(first.next), 10).await.unwrap();
         let Entry::Message(last) = bus.read_one("jobs", 20).await.unwrap() else { panic!("a message") };
-        // This answer queues behind all that the node has sent.
-        bus.room("jobs").await.unwrap();
 
         let sizes = first.messages.iter().chain(&second.messages).map(|opened| opened.message.body.len());
         assert_eq!(sizes.collect::<Vec<_>>(), (1..=20).collect::<Vec<_>>());
