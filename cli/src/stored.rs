@@ -1,7 +1,7 @@
-//! Reads the stored message that a user names by room and sequence.
+//! Reads the stored messages that a user names: one by its room and sequence, or the last ones of a room.
 
 use unibus_client::e2e::Opened;
-use unibus_client::{Entry, Unibus};
+use unibus_client::{Entry, Error, ErrorCode, Page, Reader, Start, Unibus};
 
 use crate::exit::{Failure, Result};
 use crate::parse::MessagePlace;
@@ -20,4 +20,15 @@ pub async fn message(bus: &Unibus, place: &MessagePlace, step: &str) -> Result<O
     };
     Err(Failure::local(format!("{step}: {found}"))
         .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end")))
+}
+
+/// Reads a page of a room's last messages. If retention has passed `start` meanwhile, they begin at the earliest one.
+pub async fn page_of_last(reader: &Reader, room: &str, start: Start, count: usize) -> std::result::Result<Page, Error> {
+    let is_passed = |lowest| matches!(start, Start::Sequence(first) if first.0 < lowest);
+    match reader.read(room, start, count).await {
+        Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if is_passed(lowest) => {
+            reader.read(room, Start::Earliest, count).await
+        }
+        page => page,
+    }
 }

@@ -11,7 +11,6 @@ use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use unibus_client::Start;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -23,7 +22,7 @@ use super::request::{Options, subject};
 use super::routes::{Answered, json};
 use crate::parse::{self, StartAt};
 use crate::rooms::entry::Entry;
-use crate::rooms::room::{Page, Room};
+use crate::rooms::room::{IfDeleted, Page, Room};
 use crate::rooms::tail::Follower;
 use crate::session::During;
 
@@ -73,6 +72,7 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
         Some(count) => Some(StartAt::Sequence(room.place_of_last(count).await?)),
         None => from,
     };
+    let deleted = if last.is_some() { IfDeleted::Skip } else { IfDeleted::Fail };
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
     if accepts.contains(EVENTS) {
         let resumed = last_event(&parts.headers)?;
@@ -83,11 +83,13 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
         }
         let from = resumed.map(StartAt::Sequence).or(from).unwrap_or(StartAt::Latest);
         let next = place(&room, from).await?;
-        let follower = room.follow(next).await?;
-        return Ok(events(Reader { gate, token, room, follower, ready: VecDeque::new(), is_over: false }));
+        let follower = room.follow(next, if resumed.is_some() { IfDeleted::Fail } else { deleted }).await?;
+        let first = if next == Some(0) { room.floor().await? } else { follower.position() };
+        return Ok(events(Reader { gate, token, room, follower, ready: VecDeque::new(), is_over: false }, first));
     }
     let wait = wait.unwrap_or_default().min(WAIT_MAX);
-    let page = range(&gate, &room, from.unwrap_or(StartAt::Earliest), limit.unwrap_or(LIMIT) as usize, wait).await?;
+    let limit = limit.unwrap_or(LIMIT) as usize;
+    let page = range(&gate, &room, from.unwrap_or(StartAt::Earliest), deleted, limit, wait).await?;
     // The token may have been withdrawn during the wait.
     gate.authorize(&parts.headers, Verb::Subscribe, &room.subject)?;
     Ok(page)
@@ -156,13 +158,19 @@ async fn place(room: &Room, from: StartAt) -> Result<Option<u64>, Problem> {
     }
 }
 
-async fn range(gate: &Gate, room: &Arc<Room>, from: StartAt, limit: usize, wait: Duration) -> Answered {
+async fn range(
+    gate: &Gate,
+    room: &Arc<Room>,
+    from: StartAt,
+    deleted: IfDeleted,
+    limit: usize,
+    wait: Duration,
+) -> Answered {
     let history = room.known_history();
     let next = place(room, from).await?;
     let stored = match next {
-        Some(0) if room.is_stored => Some(room.history(Start::Earliest, limit).await?),
-        Some(next) if room.is_stored && next <= room.head().await? => {
-            Some(room.history(Start::Sequence(Sequence(next)), limit).await?)
+        Some(next) if room.is_stored && (next == 0 || next <= room.head().await?) => {
+            Some(room.history(next, deleted, limit).await?)
         }
         _ => None,
     };
@@ -173,7 +181,7 @@ async fn range(gate: &Gate, room: &Arc<Room>, from: StartAt, limit: usize, wait:
             Page { entries: Vec::new(), next }
         }
         stored => {
-            let mut follower = room.follow(stored.map(|page| page.next).or(next)).await?;
+            let mut follower = room.follow(stored.map(|page| page.next).or(next), deleted).await?;
             let mut entries = tokio::select! {
                 entries = follower.next() => entries?,
                 () = tokio::time::sleep(wait) => Vec::new(),
@@ -263,9 +271,9 @@ pub fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
 }
 
-fn events(reader: Reader) -> axum::response::Response {
+fn events(reader: Reader, first: u64) -> axum::response::Response {
     // A reader that is disconnected before its first message resumes from this id.
-    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", reader.follower.position().saturating_sub(1)));
+    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", first.saturating_sub(1)));
     let start = stream::iter(start.map(|start| Ok(Bytes::from(start))));
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;

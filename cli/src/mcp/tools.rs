@@ -368,16 +368,21 @@ impl Tools {
         };
 
         let mut start = first.map_or(Start::Earliest, Start::Sequence);
-        let mut offset = from.and(offset).unwrap_or(0) as usize;
         let mut shown = Vec::new();
         // A page ends early if its messages are large.
         while shown.len() < limit as usize && (from.is_none() || fitting(&shown) == shown.len()) {
-            let page = self.reader.read(room.as_str(), start, limit as usize - shown.len()).await.during(&step)?;
+            let count = limit as usize - shown.len();
+            let page = match from {
+                Some(_) => self.reader.read(room.as_str(), start, count).await,
+                None => stored::page_of_last(&self.reader, room.as_str(), start, count).await,
+            };
+            let page = page.during(&step)?;
             if page.messages.is_empty() {
                 break;
             }
             for Opened { message, refusal, .. } in &page.messages {
-                shown.push(show(message, *refusal, std::mem::take(&mut offset)));
+                let offset = offset.filter(|_| from == Some(message.sequence)).unwrap_or(0);
+                shown.push(show(message, *refusal, offset as usize));
             }
             start = Start::Sequence(page.next);
         }

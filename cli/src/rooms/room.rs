@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use unibus_client::e2e::Opened;
 use unibus_client::{Error, ErrorCode, Jobs, Message, Reader, Start, Unibus};
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
@@ -20,6 +21,7 @@ use super::tail::Tail;
 use super::writer::{Published, Writers};
 use crate::exit::{Failure, Result};
 use crate::session::During;
+use crate::stored;
 
 /// Rooms that are kept open; unused ones are closed first.
 const ROOMS_MAX: usize = 1_000;
@@ -72,6 +74,15 @@ pub struct Room {
     /// The room was encrypted when it was last looked up.
     pub(super) is_encrypted: AtomicBool,
     pub(super) state: Mutex<Option<OpenState>>,
+}
+
+/// What a read does if retention has deleted its start.
+#[derive(Clone, Copy)]
+pub enum IfDeleted {
+    /// Fails with `OUT_OF_RANGE`, because the reader would miss messages.
+    Fail,
+    /// Begins at the earliest message.
+    Skip,
 }
 
 /// Consecutive messages.
@@ -186,16 +197,26 @@ impl Room {
         Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.head)
     }
 
+    /// The lowest sequence that is stored.
+    pub async fn floor(&self) -> Result<u64> {
+        Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.floor)
+    }
+
     /// The cluster's history when the room was last looked up. Entries that are read afterwards belong to it, or to a later
     /// one.
     pub fn known_history(&self) -> u64 {
         self.history.load(Ordering::Relaxed)
     }
 
-    /// Up to `count` messages from a position on, as far as they are stored now.
-    pub async fn history(&self, start: Start, count: usize) -> Result<Page> {
-        let step = format!("read {}", self.subject);
-        let page = self.reader.read(self.subject.as_str(), start, count).await.during(step)?;
+    /// Up to `count` messages from the sequence `next` on, as far as they are stored now. 0 stands for the earliest one.
+    pub async fn history(&self, next: u64, deleted: IfDeleted, count: usize) -> Result<Page> {
+        let subject = self.subject.as_str();
+        let start = if next == 0 { Start::Earliest } else { Start::Sequence(Sequence(next)) };
+        let page = match deleted {
+            IfDeleted::Fail => self.reader.read(subject, start, count).await,
+            IfDeleted::Skip => stored::page_of_last(&self.reader, subject, start, count).await,
+        };
+        let page = page.during(format!("read {subject}"))?;
         let mut entries = Vec::with_capacity(page.messages.len());
         let mut bytes = 0;
         for Opened { message, refusal, .. } in page.messages {

@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use unibus_client::{ErrorCode, Item, Messages, Start};
-use unibus_proto::position::Sequence;
+use unibus_client::{ErrorCode, Item, Messages};
 
 use super::entry::Entry;
 use super::followed::Timeline;
-use super::room::{Page, Room};
+use super::room::{IfDeleted, Page, Room};
 use crate::exit::{Failure, Result};
 use crate::session::During;
 
@@ -170,10 +169,10 @@ impl Room {
     }
 
     /// Follows the room from a sequence on, or from now on.
-    pub async fn follow(self: &Arc<Self>, from: Option<u64>) -> Result<Follower> {
+    pub async fn follow(self: &Arc<Self>, from: Option<u64>, deleted: IfDeleted) -> Result<Follower> {
         let tail = self.newest().await?;
         let next = from.filter(|_| self.is_stored).unwrap_or_else(|| locked(&tail.ring).next);
-        Ok(Follower { room: self.clone(), changed: tail.changed.clone(), tail, next, reading: JoinSet::new() })
+        Ok(Follower { room: self.clone(), changed: tail.changed.clone(), tail, next, deleted, reading: JoinSet::new() })
     }
 }
 
@@ -183,6 +182,8 @@ pub struct Follower {
     tail: Arc<Tail>,
     changed: watch::Receiver<()>,
     next: u64,
+    /// Applies until the first messages are returned.
+    deleted: IfDeleted,
     /// The stored page at `next`, while it is being read.
     reading: JoinSet<Result<Page>>,
 }
@@ -196,6 +197,7 @@ impl Follower {
             match found {
                 Found::Entries(entries) => {
                     self.next = entries.last().map_or(self.next, |entry| entry.place + 1);
+                    self.deleted = IfDeleted::Fail;
                     return Ok(entries);
                 }
                 Found::Behind(_) if self.room.is_stored => {
@@ -206,6 +208,7 @@ impl Follower {
                     }
                     self.next = self.next.max(next);
                     if !entries.is_empty() {
+                        self.deleted = IfDeleted::Fail;
                         return Ok(entries);
                     }
                 }
@@ -220,10 +223,10 @@ impl Follower {
     async fn stored_page(&mut self) -> Result<Page> {
         if self.reading.is_empty() {
             let room = self.room.clone();
-            let start = Start::Sequence(Sequence(self.next));
+            let Self { next, deleted, .. } = *self;
             let followers = Arc::strong_count(&self.tail);
             let count = TOGETHER_MAX.max(STORED_TOGETHER / followers);
-            self.reading.spawn(async move { room.history(start, count).await });
+            self.reading.spawn(async move { room.history(next, deleted, count).await });
         }
         let read = self.reading.join_next().await.expect("a page is being read");
         read.map_err(|error| Failure::of_code(ErrorCode::Internal, format!("read {}: {error}", self.room.subject)))?

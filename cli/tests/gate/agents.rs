@@ -556,6 +556,12 @@ fn history_keeps_the_newest_messages_and_names_the_others() {
     let oldest = scout.ok("history", json!({ "id": ids[0] }));
     assert_eq!((&oldest["messages"][0]["id"], &oldest["omitted"]["id"]), (&ids[0], &ids[4]));
 
+    // An offset applies to the named message alone. Sequence 0 holds none.
+    for (id, length) in [(&ids[0], 10), (&json!("agent.scout.in/0"), 9_000)] {
+        let read = scout.ok("history", json!({ "id": id, "offset": 8_990, "limit": 1 }));
+        assert_eq!(read["messages"][0]["text"], "x".repeat(length));
+    }
+
     // Files alone are an answer too.
     let task = scout.next();
     let replied = scout.ok("done", json!({ "id": task["id"], "files": ["ops.files/42"] }))["replied"].clone();

@@ -318,6 +318,41 @@ fn a_slow_reader_holds_up_nobody() {
 }
 
 #[test]
+fn events_from_the_earliest_message_begin_with_what_retention_has_kept() {
+    let node = Node::start();
+    node.ok("room create ops.log --plaintext --retain-messages 2");
+    let gate = Gate::start(&node, "");
+    for text in ["one", "two", "three", "four"] {
+        gate.post("/rooms/ops.log", text).json(200);
+    }
+    until("retention has deleted two", || (gate.get("/rooms/ops.log?from=2").status == 416).then_some(()));
+
+    for (query, header) in [("from=earliest", ""), ("last=50", ""), ("from=earliest", "last-event-id: 2\r\n")] {
+        let seen = read_until(&mut gate.events(&format!("/rooms/ops.log?{query}"), header), "data: ");
+        assert!(seen.contains("id: 2\n") && seen.contains("\"three\""), "{query}: {seen}");
+    }
+    let missed = read_until(&mut gate.events("/rooms/ops.log?last=1", "last-event-id: 1\r\n"), "data: ");
+    assert!(missed.contains("OUT_OF_RANGE"), "{missed}");
+}
+
+#[test]
+fn the_last_messages_are_found_while_retention_moves() {
+    let node = Node::start();
+    node.ok("room create ops.log --plaintext --retain-messages 5");
+    let gate = Gate::start(&node, "");
+    gate.post("/rooms/ops.log", "first").json(200);
+    std::thread::scope(|scope| {
+        let posting = scope.spawn(|| (0..200).for_each(|_| drop(gate.post("/rooms/ops.log", "more").json(200))));
+        while !posting.is_finished() {
+            for count in [5, 50] {
+                gate.get(&format!("/rooms/ops.log?last={count}")).json(200);
+            }
+        }
+    });
+    assert_eq!(gate.get("/rooms/ops.log?last=5").json(200)["messages"][0]["sequence"], 197);
+}
+
+#[test]
 fn the_last_messages_are_counted_without_erased_ones() {
     let node = Node::start();
     node.ok("room create ops.log --plaintext");

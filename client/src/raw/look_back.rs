@@ -100,12 +100,32 @@ impl<P: Platform> Client<P> {
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
     /// or have expired do not count.
     pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
+        let key = room.into();
+        let Room { mut floor, head, .. } = self.room(key.clone()).await?;
+        let mut to = head + 1;
+        let mut span = count.clamp(1, TOGETHER);
         let mut found = 0;
-        let first = self.look_back_with_parts(room, |_, kind| {
-            found += u64::from(kind == Kind::Message);
-            found >= count
-        });
-        Ok(first.await?.map(|seen| seen.sequence))
+        while to > floor {
+            let from = to.saturating_sub(span).max(floor);
+            let entries = match self.seen(&key, from, to).await {
+                // Retention may have moved on again by the next call, so that one keeps a distance from the floor.
+                Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if lowest > from => {
+                    floor = lowest;
+                    span = to.saturating_sub(floor).div_ceil(2);
+                    continue;
+                }
+                entries => entries?,
+            };
+            for (seen, kind) in entries.into_iter().rev() {
+                found += u64::from(kind == Kind::Message);
+                if found >= count {
+                    return Ok(Some(seen.sequence));
+                }
+            }
+            to = from;
+            span = TOGETHER.min(2 * span);
+        }
+        Ok(None)
     }
 
     /// Like [`look_back`](Self::look_back), also through the parts of blobs.

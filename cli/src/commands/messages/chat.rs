@@ -76,7 +76,8 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
     let mut start = first.map_or(Start::Earliest, Start::Sequence);
     let reader = bus.reader();
     loop {
-        let page = reader.read(args.subject.as_str(), start, args.last as usize).await.during(STEP)?;
+        let page =
+            stored::page_of_last(&reader, args.subject.as_str(), start, args.last as usize).await.during(STEP)?;
         for Opened { message, refusal, .. } in &page.messages {
             screen.show(message, *refusal)?;
         }

@@ -40,7 +40,7 @@ impl Range {
         let start = args.from.map_or(Start::Latest, start_at);
         let mut range = Self { start, resume: BTreeMap::new(), until_end: args.until_end, until_ms: None, ends: None };
         if let Some(count) = args.last {
-            range.resume = last(client, &args.filter, count).await?;
+            (range.start, range.resume) = last(client, &args.filter, count).await?;
         }
         if args.since.is_none() && args.until.is_none() {
             return Ok(range);
@@ -83,7 +83,7 @@ pub fn start_at(from: StartAt) -> Start {
 }
 
 /// The start of the last `count` messages of each room.
-async fn last(client: &Client, filter: &SubjectFilter, count: u64) -> Result<BTreeMap<RoomId, Sequence>> {
+async fn last(client: &Client, filter: &SubjectFilter, count: u64) -> Result<(Start, BTreeMap<RoomId, Sequence>)> {
     let rooms = match filter.as_subject() {
         Some(subject) => vec![client.room(subject).await?],
         None => client.list_rooms(Some(filter)).await?,
@@ -92,9 +92,14 @@ async fn last(client: &Client, filter: &SubjectFilter, count: u64) -> Result<BTr
     for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist)) {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{}: {error}", room.subject)))?;
-        places.insert(id, last_of(client, room, count).await?);
+        let first = last_of(client, room, count).await?;
+        // Unlike a sequence, this start holds while retention moves.
+        if first.0 == room.floor && filter.as_subject().is_some() {
+            return Ok((Start::Earliest, places));
+        }
+        places.insert(id, first);
     }
-    Ok(places)
+    Ok((Start::Latest, places))
 }
 
 /// The start of the last `count` messages of a room.
@@ -112,7 +117,8 @@ pub async fn newest(client: &Client, room: &Room, count: u64) -> Result<VecDeque
     loop {
         let from = (room.head + 1).saturating_sub(span).max(room.floor);
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        let mut found = client.subscribe(&subject, Start::Sequence(Sequence(from)), options).await?;
+        let start = if from == room.floor { Start::Earliest } else { Start::Sequence(Sequence(from)) };
+        let mut found = client.subscribe(&subject, start, options).await?;
         let mut last = VecDeque::new();
         while let Some(item) = found.next().await {
             if let Item::Message(message) = item? {
