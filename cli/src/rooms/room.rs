@@ -76,7 +76,7 @@ pub struct Room {
     pub(super) state: Mutex<Option<OpenState>>,
 }
 
-/// What a read does if retention has deleted its start.
+/// The behaviour of a read whose first message was deleted by retention.
 #[derive(Clone, Copy)]
 pub enum IfDeleted {
     /// Fails with `OUT_OF_RANGE`, because the reader would miss messages.

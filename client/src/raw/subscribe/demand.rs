@@ -1,4 +1,4 @@
-//! How many entries a reader of a few messages asks for. A node sends ahead of its reader, so without a limit each
+//! Limits the entries that are requested for one page. A node sends ahead of its reader, so without a limit each
 //! page would cost the megabytes behind it.
 
 use std::collections::BTreeMap;
