@@ -186,13 +186,13 @@ impl Room {
             return if is_within_reach { Ok(None) } else { Err(self.forgotten()) };
         }
         let is_doubted = now_ms().saturating_sub(used.time_ms) > DOUBTED_MS;
-        let stored = if is_doubted { self.stored_since(key, used.time_ms).await? } else { Vec::new() };
-        let Some(published) = Published::of(&stored) else { return Ok(None) };
-        match messages.get(stored.len()..) {
+        let stored = if is_doubted { self.stored_since(key, used.time_ms).await? } else { None };
+        let Some((published, count)) = stored else { return Ok(None) };
+        match messages.get(count..) {
             None | Some([]) => Ok(Some(published)),
             // The room does not know the producer any more, so another one publishes the rest.
             Some(rest) => {
-                let rest = self.publish_rest(format!("{key}/{}", stored.len()), rest.to_vec(), ttl).await?;
+                let rest = self.publish_rest(format!("{key}/{count}"), rest.to_vec(), ttl).await?;
                 Ok(Some(Published { first: published.first, last: rest.last }))
             }
         }
@@ -217,20 +217,23 @@ impl Room {
         async move { self.publish_once(&key, messages, ttl).await }.boxed()
     }
 
-    /// The answers to the messages that were sent under a key at this time or later, as far as they were stored.
-    async fn stored_since(&self, key: &str, since_ms: u64) -> Result<Vec<Ack>> {
+    /// The answers to the messages that were sent under a key at this time or later, as far as the room has them, and
+    /// the number of messages that were stored. That number includes those that retention has deleted since.
+    async fn stored_since(&self, key: &str, since_ms: u64) -> Result<Option<(Published, usize)>> {
         let producer = self.bus.producer_named(key);
         let since_ms = since_ms.saturating_sub(CLOCKS_MS);
         let mut stored = Vec::new();
+        let mut count = 0;
         let searched = self.bus.look_back(self.id, |seen| {
             if seen.producer == producer {
                 let (sequence, time_ms) = (seen.sequence, seen.time_ms);
                 stored.push(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });
+                count = count.max(seen.number as usize);
             }
             seen.producer == producer && seen.number == 1 || seen.time_ms < since_ms
         });
         searched.await.during(format!("publish to {}", self.subject))?;
         stored.reverse();
-        Ok(stored)
+        Ok(Published::of(&stored).map(|published| (published, count)))
     }
 }

@@ -284,6 +284,25 @@ fn a_key_outlives_the_memory_of_the_nodes() {
     }
 }
 
+#[test]
+fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
+    let node = Node::start();
+    node.ok("room create ops.jobs --plaintext --retain-messages 2");
+    let mut gate = Gate::start(&node, "");
+    let post = |gate: &Gate| {
+        gate.send("POST", "/rooms/ops.jobs?lines", &[("idempotency-key", "five")], b"a\nb\nc\nd\ne\n").json(200)
+    };
+    post(&gate);
+    // The gate has saved the key, but not yet its outcome.
+    gate.kill_and_restart(&node);
+    // After 30 s, it searches the room instead of relying on the memory of the nodes.
+    std::thread::sleep(Duration::from_secs(31));
+
+    assert_eq!(post(&gate)["duplicate"], true);
+
+    assert_eq!(gate.get("/rooms/ops.jobs?last=1").json(200)["messages"][0]["sequence"], 5);
+}
+
 /// A reader that takes nothing does not slow down others.
 #[test]
 fn a_slow_reader_holds_up_nobody() {
