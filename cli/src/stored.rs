@@ -22,7 +22,8 @@ pub async fn message(bus: &Unibus, place: &MessagePlace, step: &str) -> Result<O
         .remedy(format!("unibusctl sub {subject} --from {sequence} --until-end")))
 }
 
-/// Reads a page of a room's last messages. If retention has passed `start` meanwhile, they begin at the earliest one.
+/// Reads the first page of a room's last messages. If retention has passed `start` meanwhile, they begin at the earliest
+/// one. On a later page, that would hide a gap.
 pub async fn page_of_last(reader: &Reader, room: &str, start: Start, count: usize) -> std::result::Result<Page, Error> {
     let is_passed = |lowest| matches!(start, Start::Sequence(first) if first.0 < lowest);
     match reader.read(room, start, count).await {

@@ -372,9 +372,10 @@ impl Tools {
         // A page ends early if its messages are large.
         while shown.len() < limit as usize && (from.is_none() || fitting(&shown) == shown.len()) {
             let count = limit as usize - shown.len();
-            let page = match from {
-                Some(_) => self.reader.read(room.as_str(), start, count).await,
-                None => stored::page_of_last(&self.reader, room.as_str(), start, count).await,
+            let page = if from.is_none() && shown.is_empty() {
+                stored::page_of_last(&self.reader, room.as_str(), start, count).await
+            } else {
+                self.reader.read(room.as_str(), start, count).await
             };
             let page = page.during(&step)?;
             if page.messages.is_empty() {

@@ -75,9 +75,9 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
     let first = bus.client().first_of_last(&args.subject, args.last.into()).await.during(STEP)?;
     let mut start = first.map_or(Start::Earliest, Start::Sequence);
     let reader = bus.reader();
+    let (subject, count) = (args.subject.as_str(), args.last as usize);
+    let mut page = stored::page_of_last(&reader, subject, start, count).await.during(STEP)?;
     loop {
-        let page =
-            stored::page_of_last(&reader, args.subject.as_str(), start, args.last as usize).await.during(STEP)?;
         for Opened { message, refusal, .. } in &page.messages {
             screen.show(message, *refusal)?;
         }
@@ -87,6 +87,7 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
         if page.messages.is_empty() || page.next.0 > room.head {
             return Ok(start);
         }
+        page = reader.read(subject, start, count).await.during(STEP)?;
     }
 }
 
