@@ -2,6 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use tokio::runtime::Runtime;
+use unibus_client::proto::subject::Subject;
+
+use super::bus::connect;
 use crate::node::Node;
 
 #[test]
@@ -67,4 +71,52 @@ fn times_and_counts_choose_what_is_shown() {
     let said = node.shell("u sub ops.log --since 2999-01-01");
     assert_eq!(said.code, Some(2), "{}", said.err);
     assert!(said.err.contains("expected a time before"), "{}", said.err);
+}
+
+/// Runs `read` ten times while every new message of `ops.busy` pushes the oldest of its 50 out.
+fn while_retention_moves(node: &Node, read: impl Fn() + Sync) {
+    node.ok("room create ops.busy --plaintext --retain-messages 50");
+    assert_eq!(node.shell("seq 50 | u pub ops.busy --lines").code, Some(0));
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(|| (0..10).for_each(|_| read()));
+        Runtime::new().unwrap().block_on(async {
+            let publisher = connect(node).await.publisher("ops.busy").await.unwrap();
+            for number in (51..u64::MAX).take_while(|_| !reading.is_finished()) {
+                publisher.send(format!("{number}\n")).await.unwrap();
+            }
+        });
+    });
+}
+
+#[test]
+fn the_last_messages_are_shown_while_retention_moves() {
+    let node = Node::start();
+    node.room("ops.quiet", "first");
+    assert_eq!(node.shell("seq -f 'quiet %g' 70 | u pub ops.quiet --lines").code, Some(0));
+
+    while_retention_moves(&node, || {
+        for count in [49, 60] {
+            let shown = node.ok(&format!("sub 'ops.>' --last {count} --until-end --raw"));
+            let (quiet, busy): (Vec<_>, Vec<_>) = shown.lines().partition(|line| line.starts_with("quiet"));
+            assert_eq!(quiet, (71 - count..=70).map(|number| format!("quiet {number}")).collect::<Vec<_>>());
+            let numbers: Vec<u64> = busy.iter().map(|line| line.parse().unwrap()).collect();
+            assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{shown}");
+        }
+        assert_eq!(node.ok("sub ops.busy --last 49 --count 1 --raw").lines().count(), 1);
+    });
+    assert_eq!(node.ok("sub ops.busy --last 49 --until-end --raw").lines().count(), 49);
+}
+
+#[test]
+fn a_search_ends_where_retention_has_moved_to() {
+    let node = Node::start();
+    let runtime = Runtime::new().unwrap();
+    let bus = runtime.block_on(connect(&node));
+    let subject: Subject = "ops.busy".parse().unwrap();
+
+    while_retention_moves(&node, || {
+        for _ in 0..10 {
+            assert_eq!(runtime.block_on(bus.client().look_back(&subject, |_| false)), Ok(None));
+        }
+    });
 }

@@ -36,6 +36,7 @@ impl Unibus {
             bus: self.clone(),
             filter: filter.into(),
             start: Start::Latest,
+            last: None,
             after: None,
             options: SubscribeOptions::default(),
         }
@@ -74,6 +75,7 @@ impl Unibus {
 /// use unibus_client::{Start, SubscribeOptions};
 ///
 /// let stored = bus.subscribe("team.>").from_earliest().until_end().await?;
+/// let recent = bus.subscribe("team.>").from_last(10).await?;
 /// let resumed = bus.subscribe("team.chat").from_sequence(42).await?;
 /// let live = bus.subscribe("team.chat").options(SubscribeOptions::default()).start(Start::Latest).await?;
 /// # Ok(())
@@ -84,6 +86,8 @@ pub struct Subscribe {
     bus: Unibus,
     filter: String,
     start: Start,
+    /// The number of stored messages to begin with, in place of `start`.
+    last: Option<u64>,
     after: Option<Position>,
     options: SubscribeOptions,
 }
@@ -93,21 +97,28 @@ impl Subscribe {
     ///
     /// See the example of [`Subscribe`].
     pub fn from_earliest(self) -> Self {
-        Self { start: Start::Earliest, ..self }
+        self.start(Start::Earliest)
     }
 
     /// Begins with this sequence in each room.
     ///
     /// See the example of [`Subscribe`].
     pub fn from_sequence(self, sequence: u64) -> Self {
-        Self { start: Start::Sequence(Sequence(sequence)), ..self }
+        self.start(Start::Sequence(Sequence(sequence)))
+    }
+
+    /// Begins with the last `count` messages of each room, or with those of them that retention still keeps.
+    ///
+    /// See the example of [`Subscribe`].
+    pub fn from_last(self, count: u64) -> Self {
+        Self { last: Some(count), ..self }
     }
 
     /// Begins at this position in each room.
     ///
     /// See the example of [`Subscribe`].
     pub fn start(self, start: Start) -> Self {
-        Self { start, ..self }
+        Self { start, last: None, ..self }
     }
 
     /// Begins behind the message at a [saved position](Messages::last_position), whatever the start is. If a restore has
@@ -149,9 +160,15 @@ impl Subscribe {
         }
         let opener = Opener::new(self.bus.keys());
         opener.expect(&filter).await?;
-        // If a restore loses the room of the position, its successor is read from the beginning.
-        let start = if self.after.is_some() { Start::Earliest } else { self.start };
-        let subscription = self.bus.client.subscribe_after(&filter, start, self.options, self.after).await?;
+        let client = &self.bus.client;
+        let subscription = match self.last.filter(|_| self.after.is_none()) {
+            Some(count) => client.subscribe_from_last(&filter, count, self.options).await?,
+            None => {
+                // If a restore loses the room of the position, its successor is read from the beginning.
+                let start = if self.after.is_some() { Start::Earliest } else { self.start };
+                client.subscribe_after(&filter, start, self.options, self.after).await?
+            }
+        };
         Ok(Messages::new(subscription, opener))
     }
 

@@ -100,11 +100,33 @@ impl<P: Platform> Client<P> {
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
     /// or have expired do not count.
     pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
-        let key = room.into();
+        let mut found = 0;
+        let is_first = |_: &Seen, kind| {
+            found += u64::from(kind == Kind::Message);
+            found >= count
+        };
+        let first = self.search_back(room.into(), count.clamp(1, TOGETHER), is_first).await?;
+        Ok(first.map(|seen| seen.sequence))
+    }
+
+    /// Like [`look_back`](Self::look_back), also through the parts of blobs.
+    pub(crate) async fn look_back_with_parts(
+        &self,
+        room: impl Into<RoomKey>,
+        is_wanted: impl FnMut(&Seen, Kind) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        self.search_back(room.into(), TOGETHER, is_wanted).await
+    }
+
+    /// Searches back as far as retention keeps entries, and reads `span` of them with its first call.
+    async fn search_back(
+        &self,
+        key: RoomKey,
+        mut span: u64,
+        mut is_wanted: impl FnMut(&Seen, Kind) -> bool,
+    ) -> Result<Option<Seen>, Error> {
         let Room { mut floor, head, .. } = self.room(key.clone()).await?;
         let mut to = head + 1;
-        let mut span = count.clamp(1, TOGETHER);
-        let mut found = 0;
         while to > floor {
             let from = to.saturating_sub(span).max(floor);
             let entries = match self.seen(&key, from, to).await {
@@ -117,34 +139,12 @@ impl<P: Platform> Client<P> {
                 entries => entries?,
             };
             for (seen, kind) in entries.into_iter().rev() {
-                found += u64::from(kind == Kind::Message);
-                if found >= count {
-                    return Ok(Some(seen.sequence));
-                }
-            }
-            to = from;
-            span = TOGETHER.min(2 * span);
-        }
-        Ok(None)
-    }
-
-    /// Like [`look_back`](Self::look_back), also through the parts of blobs.
-    pub(crate) async fn look_back_with_parts(
-        &self,
-        room: impl Into<RoomKey>,
-        mut is_wanted: impl FnMut(&Seen, Kind) -> bool,
-    ) -> Result<Option<Seen>, Error> {
-        let key = room.into();
-        let room = self.room(key.clone()).await?;
-        let mut to = room.head + 1;
-        while to > room.floor {
-            let from = to.saturating_sub(TOGETHER).max(room.floor);
-            for (seen, kind) in self.seen(&key, from, to).await?.into_iter().rev() {
                 if is_wanted(&seen, kind) {
                     return Ok(Some(seen));
                 }
             }
             to = from;
+            span = TOGETHER.min(2 * span);
         }
         Ok(None)
     }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_client::{Client, Item, Start, SubscribeOptions};
+use unibus_client::{Client, Error, Item, Start, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
@@ -16,7 +16,6 @@ use super::cert::days_left;
 use super::check::Verdict;
 use super::status::is_ready;
 use crate::args::{Global, Probe};
-use crate::commands::messages::range::newest;
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
 use crate::parse::Bounds;
@@ -127,8 +126,22 @@ async fn room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) 
         );
         return Err(Failure::local(message).remedy("check a room that stores its messages"));
     }
-    let last = newest(client, &room, 1).await?.pop_back().map(|(_, time_ms)| time_ms);
+    let last = last_message_ms(client, subject).await.during(&step)?;
     Ok(silence(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
+}
+
+/// The log time of a room's last message.
+async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Result<Option<u64>, Error> {
+    let filter = subject.as_str().parse().expect("a subject is a filter that selects itself");
+    let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
+    let mut items = client.subscribe_from_last(&filter, 1, options).await?;
+    let mut last = None;
+    while let Some(item) = items.next().await {
+        if let Item::Message(message) = item? {
+            last = Some(message.time_ms);
+        }
+    }
+    Ok(last)
 }
 
 /// The verdict on a room whose last message was stored at `last`. One that never had a message is as old as its silence.
@@ -210,11 +223,7 @@ fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str
 }
 
 /// The time of the first message from a sequence on.
-async fn time_of_first(
-    client: &Client,
-    subject: &Subject,
-    from: u64,
-) -> std::result::Result<Option<u64>, unibus_client::Error> {
+async fn time_of_first(client: &Client, subject: &Subject, from: u64) -> std::result::Result<Option<u64>, Error> {
     let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
     let mut found = client.subscribe(&filter, Start::Sequence(Sequence(from)), options).await?;

@@ -11,7 +11,7 @@ pub mod mcp;
 pub mod origin;
 pub mod program;
 pub mod publish;
-pub mod range;
+mod range;
 pub mod request;
 pub mod sink;
 pub mod subscribe;

@@ -36,10 +36,13 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         let range = Range::of(args, &client, out).await.map_err(|failure| failure.during(&step))?;
         // A live subscription waits for its cluster without a limit; a bounded one is part of a script.
         let patience = range.until_end.then_some(global.timeout);
-        let (until_end, resume) = (range.until_end, range.resume.clone());
-        let options = SubscribeOptions { until_end, patience, resume, ..SubscribeOptions::default() };
-        let messages = bus.subscribe(args.filter.as_str()).start(range.start).options(options).await.during(&step)?;
-        Ok::<_, Failure>((range, messages))
+        let options = SubscribeOptions { until_end: range.until_end, patience, ..SubscribeOptions::default() };
+        let subscribe = bus.subscribe(args.filter.as_str()).options(options);
+        let subscribe = match args.last {
+            Some(count) => subscribe.from_last(count),
+            None => subscribe.start(range.start),
+        };
+        Ok::<_, Failure>((range, subscribe.await.during(&step)?))
     };
     let (range, messages) = tokio::select! {
         opened = Box::pin(opening) => opened.map_err(|failure| name_range(failure, args))?,

@@ -43,7 +43,8 @@ impl<P: Platform> Client<P> {
             }
             lowest == 1 || seen.time_ms < since_ms
         });
-        let is_whole = first.await?.is_some() || room.floor <= 1;
+        // Retention may have begun to delete during the search.
+        let is_whole = first.await?.is_some() || room.floor <= 1 && self.room(id).await?.floor <= 1;
         // Messages below the room's floor cannot be counted any more; most of them were stored.
         let from = if is_whole { 1 } else { lowest };
         Ok(Earlier { refused: next - from - stored, last })

@@ -18,6 +18,7 @@
 mod demand;
 mod entry;
 mod item;
+mod last;
 mod seen;
 mod track;
 
@@ -135,7 +136,7 @@ impl<P: Platform> Client<P> {
         start: Start,
         options: SubscribeOptions,
     ) -> Result<Subscription<P>, Error> {
-        self.open_subscription(filter, start, options, None, None).await
+        self.subscribe_after(filter, start, options, None).await
     }
 
     /// Like [`subscribe`](Self::subscribe). With a position, `filter` must be the subject of that position's room.
@@ -146,7 +147,11 @@ impl<P: Platform> Client<P> {
         options: SubscribeOptions,
         after: Option<Position>,
     ) -> Result<Subscription<P>, Error> {
-        self.open_subscription(filter, start, options, after, None).await
+        let mut track = Track::new(start, &options.resume);
+        if let Some(Position { room_id, history, sequence }) = after {
+            track.continue_after(room_id, filter.as_str(), history, sequence);
+        }
+        self.open_subscription(filter, track, options, None).await
     }
 
     /// Subscribes until the end of a room, but downloads little more than its next `count` messages.
@@ -157,22 +162,19 @@ impl<P: Platform> Client<P> {
         count: usize,
     ) -> Result<Subscription<P>, Error> {
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        self.open_subscription(room, start, options, None, Some(Demand::new(count))).await
+        self.open_subscription(room, Track::new(start, &options.resume), options, Some(Demand::new(count))).await
     }
 
     async fn open_subscription(
         &self,
         filter: &SubjectFilter,
-        start: Start,
+        track: Track,
         options: SubscribeOptions,
-        after: Option<Position>,
         demand: Option<Demand>,
     ) -> Result<Subscription<P>, Error> {
-        let mut track = Track::new(start, &options.resume);
-        if let Some(Position { room_id, history, sequence }) = after {
-            track.continue_after(room_id, filter.as_str(), history, sequence);
-        }
-        let ends = if options.until_end { self.heads(filter).await? } else { BTreeMap::new() };
+        let rooms = if options.until_end { self.readable_rooms(filter).await? } else { BTreeMap::new() };
+        let ends = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
+        let starts_at_latest = track.starts_at_latest();
         let mut subscription = Subscription {
             core: self.core.clone(),
             client: self.clone(),
@@ -193,7 +195,7 @@ impl<P: Platform> Client<P> {
         let patience = Some(self.core.config.patience);
         subscription.connect(patience).await?;
         // Only the node's first response tells the position of "latest": without it, a break would move the start.
-        while start == Start::Latest && subscription.options.resume.is_empty() && !subscription.track.is_caught_up() {
+        while starts_at_latest && !subscription.track.is_caught_up() {
             subscription.advance(patience).await?;
         }
         Ok(subscription)
@@ -205,7 +207,7 @@ impl<P: Platform> Client<P> {
         Ok(self.core.node_clock(&self.core.target(Target::Any), v1::ChallengeRequest {}).await?.now_ms)
     }
 
-    async fn heads(&self, filter: &SubjectFilter) -> Result<BTreeMap<RoomId, u64>, Error> {
+    async fn readable_rooms(&self, filter: &SubjectFilter) -> Result<BTreeMap<RoomId, v1::Room>, Error> {
         let rooms = match filter.as_subject() {
             Some(subject) => vec![self.room(subject).await?],
             None => {
@@ -215,7 +217,7 @@ impl<P: Platform> Client<P> {
             }
         };
         let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("rooms: {error}"));
-        rooms.iter().map(|room| Ok((RoomId::from_bytes(&room.room_id).map_err(invalid)?, room.head))).collect()
+        rooms.into_iter().map(|room| Ok((RoomId::from_bytes(&room.room_id).map_err(invalid)?, room))).collect()
     }
 }
 
@@ -373,8 +375,8 @@ impl<P: Platform> Subscription<P> {
                 return Ok(());
             }
             // A room that can no longer be read has no end to wait for.
-            let heads = self.client.heads(&self.filter).await?;
-            self.ends.retain(|room, _| heads.contains_key(room));
+            let readable = self.client.readable_rooms(&self.filter).await?;
+            self.ends.retain(|room, _| readable.contains_key(room));
         }
         if self.track.reached(&self.ends) {
             self.over = true;
@@ -397,11 +399,28 @@ impl<P: Platform> Subscription<P> {
             self.connection = None;
             return Ok(());
         }
+        if self.drop_deleted_starts(&error).await? {
+            return Ok(());
+        }
         if !error.is_transient() && !self.doubt(&error) {
             return Err(error);
         }
         self.lose(error);
         Ok(())
+    }
+
+    /// Lets rooms whose tentative start was deleted begin at their earliest entry. Returns whether to connect again.
+    async fn drop_deleted_starts(&mut self, error: &Error) -> Result<bool, Error> {
+        if error.code != ErrorCode::OutOfRange || !self.track.has_tentative_starts() {
+            return Ok(false);
+        }
+        self.connection = None;
+        let mut has_dropped = false;
+        // The error does not identify the room, and retention may have passed several.
+        for (id, room) in self.client.readable_rooms(&self.filter).await? {
+            has_dropped |= self.track.drop_start_below(id, room.floor);
+        }
+        Ok(has_dropped)
     }
 
     /// Prefers other nodes for a while.
@@ -438,7 +457,9 @@ impl<P: Platform> Subscription<P> {
             match self.open(&node).await {
                 Ok(connection) => self.use_connection(connection),
                 Err((generation, error)) => {
-                    if self.failover.signs_in_anew(&self.core, generation, &error).await {
+                    if self.failover.signs_in_anew(&self.core, generation, &error).await
+                        || self.drop_deleted_starts(&error).await?
+                    {
                         continue;
                     }
                     if !error.is_transient() {

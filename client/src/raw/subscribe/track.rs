@@ -1,7 +1,7 @@
 //! The read position in each room, and the check of new entries against it. Does no I/O.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,6 +35,8 @@ pub(super) enum Queued {
 pub(super) struct Track {
     start: Start,
     next: BTreeMap<RoomId, u64>,
+    /// Rooms that have delivered nothing, and whose position holds only if retention has not passed it.
+    tentative: BTreeSet<RoomId>,
     /// The cluster's history in which the positions were read; `None` until a node has responded.
     pub history: Option<u64>,
     /// The subjects of the rooms that delivered something.
@@ -48,8 +50,16 @@ pub(super) struct Track {
 impl Track {
     pub fn new(start: Start, resume: &BTreeMap<RoomId, Sequence>) -> Self {
         let next = resume.iter().map(|(&room, sequence)| (room, sequence.0)).collect();
-        let subjects = BTreeMap::new();
-        Self { start, next, history: None, subjects, caught_up: false, user: Arc::default(), seen: Seen::default() }
+        Self {
+            start,
+            next,
+            tentative: BTreeSet::new(),
+            history: None,
+            subjects: BTreeMap::new(),
+            caught_up: false,
+            user: Arc::default(),
+            seen: Seen::default(),
+        }
     }
 
     /// Continues behind an entry that was read in `history`. The first node reports whether a restore has lost it.
@@ -57,6 +67,32 @@ impl Track {
         self.next.insert(room, sequence.0.saturating_add(1));
         self.subjects.insert(room, subject.into());
         self.history = Some(history);
+    }
+
+    /// Gives a room a tentative start.
+    pub fn start_if_kept(&mut self, room: RoomId, sequence: Sequence) {
+        self.next.insert(room, sequence.0);
+        self.tentative.insert(room);
+    }
+
+    pub fn has_tentative_starts(&self) -> bool {
+        !self.tentative.is_empty()
+    }
+
+    /// Replaces a tentative start below `floor` with the earliest entry, which holds however fast retention moves.
+    /// Returns whether the room had such a start.
+    pub fn drop_start_below(&mut self, room: RoomId, floor: u64) -> bool {
+        let is_dropped = self.next.get(&room).is_some_and(|&next| next < floor) && self.tentative.remove(&room);
+        if is_dropped {
+            self.next.remove(&room);
+            self.start = Start::Earliest;
+        }
+        is_dropped
+    }
+
+    /// Returns whether every room starts with its next entry.
+    pub fn starts_at_latest(&self) -> bool {
+        self.start == Start::Latest && self.next.is_empty()
     }
 
     /// The request for the next node.
@@ -134,6 +170,7 @@ impl Track {
     /// Queues entries of a room: those read before are dropped, a gap is an error.
     pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut Queue) -> Result<(), Error> {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        self.tentative.remove(&room);
         let subject = batch.subject.clone();
         batch.into_chunks().into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
     }
@@ -194,6 +231,7 @@ impl Track {
         }
         if !self.caught_up {
             self.caught_up = true;
+            self.tentative.clear();
             queue.push_back(Queued::CaughtUp);
         }
         Ok(())
@@ -294,6 +332,23 @@ mod tests {
         assert_eq!(track.take(&mut queue), None);
         assert_eq!(track.positions(&queue), [(behind, Sequence(9)), (ahead, Sequence(4))].into());
         assert_eq!(track.request(&">".parse().expect("a filter"), false).history, Some(100));
+    }
+
+    #[test]
+    fn retention_moves_a_start_only_before_the_first_delivery() {
+        let [passed, kept, begun, resumed] = [1, 2, 3, 4].map(|room| RoomId([room; 16]));
+        let mut track = Track::new(Start::Latest, &[(resumed, Sequence(5))].into());
+        for (room, start) in [(passed, 5), (kept, 9), (begun, 5)] {
+            track.start_if_kept(room, Sequence(start));
+        }
+        let mut queue = Queue::new();
+        assert_eq!(track.accept(DeliveryBatch::new(begun.to_bytes(), "ops.a".into()), &mut queue), Ok(()));
+
+        let dropped = [passed, kept, begun, resumed].map(|room| track.drop_start_below(room, 9));
+
+        assert_eq!(dropped, [true, false, false, false]);
+        let request = track.request(&">".parse().expect("a filter"), false);
+        assert_eq!((request.start, request.resume.len()), (Some(Start::Earliest.wire()), 3));
     }
 
     #[test]
