@@ -119,6 +119,22 @@ async fn a_subscriber_that_falls_below_the_floor_is_told_and_never_skips() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_room_whose_messages_were_replaced_before_its_turn_does_not_appear_empty() {
+    let cluster = Cluster::start(1).await;
+    let alice = cluster.user("alice", 1).await;
+    let room = alice.create_with("ops.fast", keeping(RoomRetention { max_messages: 2, ..Default::default() })).await;
+    alice.publish(&room, 1, &["one", "two"]).await.unwrap();
+    let start = Some(StartFrom { from: Some(earliest()) });
+    let request = SubscribeRequest { filter: "ops.>".into(), start, until_end: true, ..Default::default() };
+    let mut reader = alice.subscribe_with(request).await.unwrap();
+
+    alice.publish(&room, 3, &["three", "four"]).await.unwrap();
+
+    let (sequences, failure) = reader.drain().await;
+    assert_eq!((sequences, failure.map(|failure| failure.code)), (vec![3, 4], None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_too_old_goes_without_a_further_publish() {
     let cluster = Cluster::start(3).await;
     let alice = cluster.user("alice", 2).await;

@@ -148,6 +148,11 @@ fn entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
     }
 }
 
+/// The sequence after the history that a room delivers from `next` on; `None` if there is none.
+fn target(next: u64, end: u64, entries_max: Option<u64>) -> Option<u64> {
+    (next < end).then(|| entries_max.map_or(end, |limit| end.min(next + limit)))
+}
+
 /// The start of rooms without a position of their own.
 fn start(start: Option<&StartFrom>) -> From {
     start.and_then(|start| start.from).unwrap_or(From::Latest(unibus_proto::v1::Latest {}))
@@ -234,10 +239,9 @@ impl<E: Env> Subscription<E> {
             Some(&next) => self.check_resumed(&access, next).await?,
             None => self.service.start_position(&access, self.start).await?,
         };
-        let end = access.row.next_sequence;
-        let target = self.entries_max.map_or(end, |limit| end.min(next + limit));
+        let target = target(next, access.row.next_sequence, self.entries_max);
         let may_move = resumed.is_none() && self.takes_what_is_kept();
-        self.follow(access, next, may_move, (next < target).then_some(target)).await
+        self.follow(access, next, may_move, target).await
     }
 
     /// Returns true if rooms start at the oldest kept entry, rather than at a given position.

@@ -241,7 +241,12 @@ impl<E: Env> Subscription<E> {
         match access.row.floor {
             floor if followed.may_move && floor > followed.next => {
                 followed.next = floor;
-                self.targets -= usize::from(followed.target.take_if(|target| *target <= floor).is_some());
+                // The end moves with the start. Otherwise a room that was never empty could appear so.
+                if followed.target.is_some() {
+                    followed.target = super::target(floor, access.row.next_sequence, self.entries_max);
+                    followed.wanted = followed.wanted.max(access.row.next_sequence);
+                    self.targets -= usize::from(followed.target.is_none());
+                }
                 self.behind.push_back(room);
                 Ok(())
             }
