@@ -36,6 +36,7 @@ pub struct Keys {
 struct Note {
     key: KeyId,
     used: Used,
+    needs_sync: bool,
     written: oneshot::Sender<std::result::Result<(), String>>,
 }
 
@@ -85,6 +86,11 @@ pub fn digest(messages: &[Message]) -> u64 {
 }
 
 impl Used {
+    /// The use of a key whose messages are stored.
+    pub fn of(Published { first, last }: &Published, digest: u64) -> Self {
+        Self { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest }
+    }
+
     /// The answers to the messages, if they are known to be stored.
     pub fn published(&self) -> Option<Published> {
         let ack = |sequence| Ack {
@@ -134,8 +140,17 @@ impl Keys {
     /// Notes the use of a key. A use whose message may not be stored yet is on disk when this returns; the place of a
     /// message follows with the next one, as the room has it as well.
     pub async fn note(&self, key: KeyId, used: Used, now_ms: u64) -> Result<()> {
+        self.add(key, used, used.first == 0, now_ms).await
+    }
+
+    /// Like [`note`](Self::note), but the place of a message is on disk too when this returns.
+    pub async fn note_durably(&self, key: KeyId, used: Used, now_ms: u64) -> Result<()> {
+        self.add(key, used, true, now_ms).await
+    }
+
+    async fn add(&self, key: KeyId, used: Used, needs_sync: bool, now_ms: u64) -> Result<()> {
         let (written, result) = oneshot::channel();
-        self.waiting.lock().push(Note { key, used, written });
+        self.waiting.lock().push(Note { key, used, needs_sync, written });
         let keys = self.clone();
         let writing = tokio::task::spawn_blocking(move || keys.write_waiting(now_ms / DAY_MS));
         writing.await.map_err(failed)?;
@@ -156,7 +171,7 @@ impl Keys {
 }
 
 fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result::Result<(), redb::Error> {
-    let needs_sync = notes.iter().any(|note| note.used.first == 0);
+    let needs_sync = notes.iter().any(|note| note.needs_sync);
     if !needs_sync {
         change.set_durability(Durability::None)?;
     }

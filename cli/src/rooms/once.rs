@@ -140,7 +140,12 @@ impl Room {
                 return Err(Failure::of_code(ErrorCode::IdReused, message));
             }
             Some(noted) => {
+                if let Some(published) = noted.used.published() {
+                    return Ok(published);
+                }
                 if let Some(published) = self.published_earlier(noted, key, &messages, ttl).await? {
+                    // Another search could fail, as retention may delete the messages that this one has found.
+                    keys.note_durably(id, Used::of(&published, digest), begun_ms).await?;
                     return Ok(published);
                 }
             }
@@ -158,10 +163,7 @@ impl Room {
         let kept = PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600));
         let sent = self.send_once(key, kept, messages, ttl).await;
         match &sent {
-            Ok(Published { first, last }) => {
-                let used = Used { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest };
-                keys.note(id, used, begun_ms).await?;
-            }
+            Ok(published) => keys.note(id, Used::of(published, digest), begun_ms).await?,
             // A note without a time is void.
             Err(failure) if has_id && noted.is_none() && failure.happened == Happened::No => {
                 keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await?;
@@ -171,7 +173,7 @@ impl Room {
         sent
     }
 
-    /// The answers to messages whose key is in the file, if they are stored and the nodes may have forgotten the key.
+    /// The answers to messages whose key is noted without an outcome, if they are stored and the nodes may have forgotten it.
     async fn published_earlier(
         &self,
         &Noted { used, is_within_reach }: &Noted,
@@ -179,9 +181,6 @@ impl Room {
         messages: &[Message],
         ttl: Option<Duration>,
     ) -> Result<Option<Published>> {
-        if let Some(published) = used.published() {
-            return Ok(Some(published));
-        }
         if used.last == SENT_WITH_ID {
             return if is_within_reach { Ok(None) } else { Err(self.forgotten()) };
         }

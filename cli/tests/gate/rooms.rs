@@ -298,9 +298,14 @@ fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
     // After 30 s, it searches the room instead of relying on the memory of the nodes.
     std::thread::sleep(Duration::from_secs(31));
 
-    assert_eq!(post(&gate)["duplicate"], true);
-
+    let repeated = post(&gate);
+    assert_eq!(repeated["duplicate"], true);
     assert_eq!(gate.get("/rooms/ops.jobs?last=1").json(200)["messages"][0]["sequence"], 5);
+
+    // The answer holds when the room has none of the lines left.
+    gate.kill_and_restart(&node);
+    gate.post("/rooms/ops.jobs?lines", "f\ng\n").json(200);
+    assert_eq!(post(&gate), repeated);
 }
 
 /// A reader that takes nothing does not slow down others.
