@@ -100,8 +100,10 @@ fn the_last_messages_are_shown_while_retention_moves() {
             let (quiet, busy): (Vec<_>, Vec<_>) = shown.lines().partition(|line| line.starts_with("quiet"));
             assert_eq!(quiet, (71 - count..=70).map(|number| format!("quiet {number}")).collect::<Vec<_>>());
             let numbers: Vec<u64> = busy.iter().map(|line| line.parse().unwrap()).collect();
+            assert_eq!(numbers.len(), count.min(50), "{shown}");
             assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{shown}");
         }
+        assert_eq!(node.ok("sub ops.busy --last 1 --until-end --raw").lines().count(), 1);
         assert_eq!(node.ok("sub ops.busy --last 49 --count 1 --raw").lines().count(), 1);
     });
     assert_eq!(node.ok("sub ops.busy --last 49 --until-end --raw").lines().count(), 49);

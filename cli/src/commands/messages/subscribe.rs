@@ -1,11 +1,13 @@
 //! `sub`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::future::pending;
 use std::time::Duration;
 
 use unibus_client::{Item, Messages, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::id::RoomId;
 
 use super::range::Range;
 use super::sink::{Form, Sink};
@@ -54,8 +56,9 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         () = &mut stop => return Err(Failure::interrupted()),
         () = reader::gone(reader.as_ref()) => return Err(unread()),
     };
-    let mut pump =
-        Pump { messages, sink: Sink::new(Form::of(args.raw, args.lines), out)?, waits, until_ms: range.until_ms };
+    let sink = Sink::new(Form::of(args.raw, args.lines), out)?;
+    let per_room_max = args.last.filter(|_| range.until_end);
+    let mut pump = Pump { messages, sink, waits, until_ms: range.until_ms, per_room_max };
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
@@ -129,10 +132,13 @@ struct Pump {
     waits: Waits,
     /// Omits messages that were stored at this log time or later.
     until_ms: Option<u64>,
+    /// Omits a room's messages after this many: they were stored while the subscription began.
+    per_room_max: Option<u64>,
 }
 
 impl Pump {
     async fn run(&mut self, args: &SubArgs, out: Output) -> Result<()> {
+        let mut received = BTreeMap::<RoomId, u64>::new();
         loop {
             let is_waiting = !self.messages.has_more();
             if is_waiting {
@@ -158,6 +164,13 @@ impl Pump {
                     return Ok(());
                 }
                 continue;
+            }
+            if let (Some(max), Item::Message(message)) = (self.per_room_max, &item) {
+                let count = received.entry(message.room_id).or_default();
+                *count += 1;
+                if *count > max {
+                    continue;
+                }
             }
             match (item, refusal) {
                 (Item::Message(message), Some(refusal)) => {
