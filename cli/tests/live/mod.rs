@@ -3,6 +3,7 @@
 mod bus;
 mod consume;
 mod credentials;
+mod erased;
 mod interrupted;
 mod keyrings;
 mod lines;

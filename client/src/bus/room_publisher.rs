@@ -102,7 +102,8 @@ impl RoomPublisher {
 
     /// Checks that a repeated run has the same input: `message` must be the one at position `count`, from 1 to
     /// [`published_before`](Self::published_before). The nodes cannot compare the messages of an encrypted room, so this
-    /// reads the stored one, and fails with `ID_REUSED` if it differs. One that is deleted or unreadable passes.
+    /// reads the stored one, and fails with `ID_REUSED` if it differs. Returns false if there is nothing to compare with,
+    /// as when the stored one is deleted or unreadable.
     ///
     /// Cancel safe.
     ///
@@ -115,9 +116,9 @@ impl RoomPublisher {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<(), Error> {
+    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
         let (Some(sealer), Some(mut later)) = (self.seals.sealer(), self.published_before().checked_sub(count)) else {
-            return Ok(());
+            return Ok(false);
         };
         let subject = super::subject(&self.room().subject)?;
         let producer = self.publisher.producer_id();
@@ -126,17 +127,18 @@ impl RoomPublisher {
             later = later.saturating_sub(u64::from(seen.producer == producer));
             is_it
         };
-        let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(()) };
+        let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(false) };
         let stored = match is_guest_in(self.room()) {
             true => self.client.own_message_at(self.room(), seen.sequence).await?,
             false => self.client.message_at(&subject, seen.sequence).await?,
         };
-        let Some(stored) = stored else { return Ok(()) };
+        let Some(stored) = stored else { return Ok(false) };
         let opened = sealer.fork().open(stored).await?;
-        if opened.refusal.is_some()
-            || (&opened.message.body, &opened.message.headers) == (&message.body, &message.headers)
-        {
-            return Ok(());
+        if opened.refusal.is_some() {
+            return Ok(false);
+        }
+        if (&opened.message.body, &opened.message.headers) == (&message.body, &message.headers) {
+            return Ok(true);
         }
         let why = format!(
             "message {count} differs from the one that an earlier run of this producer stored at sequence {}; nothing \

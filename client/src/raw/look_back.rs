@@ -94,7 +94,7 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         mut is_wanted: impl FnMut(&Seen) -> bool,
     ) -> Result<Option<Seen>, Error> {
-        self.look_back_with_parts(room, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
+        self.search_back(room.into(), 1, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
     }
 
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased

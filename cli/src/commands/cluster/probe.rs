@@ -130,11 +130,16 @@ async fn room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) 
     Ok(silence(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
 }
 
-/// The log time of a room's last message.
+/// The log time of a room's last message, even if it was erased or has expired since.
 async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Result<Option<u64>, Error> {
+    if let Some(seen) = client.look_back(subject, |_| true).await? {
+        return Ok(Some(seen.time_ms));
+    }
+
+    // Newer messages may have displaced all that the room had when the search began.
     let filter = subject.as_str().parse().expect("a subject is a filter that selects itself");
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-    let mut items = client.subscribe_from_last(&filter, 1, options).await?;
+    let mut items = client.subscribe(&filter, Start::Earliest, options).await?;
     let mut last = None;
     while let Some(item) = items.next().await {
         if let Item::Message(message) = item? {

@@ -114,6 +114,7 @@ struct Flow {
     tally: Arc<Mutex<Tally>>,
     collector: JoinHandle<Option<Failure>>,
     started: Instant,
+    out: Output,
 }
 
 /// The ids of a run's messages.
@@ -175,6 +176,7 @@ impl Flow {
             collector: tokio::spawn(collect(receiver, tally.clone(), bar)),
             tally,
             started: Instant::now(),
+            out,
         }
     }
 
@@ -275,7 +277,14 @@ impl Flow {
 
     /// Compares the last of `count` skipped messages with what an earlier run has stored. `Some` if the input differs.
     async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<Ended> {
-        let error = self.publisher.check_earlier(count, &self.message(body)).await.err()?;
+        let compared = self.publisher.check_earlier(count, &self.message(body)).await;
+        if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
+            self.out.hint(format!(
+                "warning: cannot check that the input is the same as in the earlier run, whose message {count} is \
+                 deleted or unreadable; the input is skipped up to that message, so use a new producer name if it differs"
+            ));
+        }
+        let error = compared.err()?;
         lock(&self.tally).known = 0;
         Some(Ended::Bad(error.into()))
     }
