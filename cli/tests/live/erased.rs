@@ -26,6 +26,8 @@ fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
     let publish = || node.shell("seq 2 | u pub team.secrets --lines --producer import");
     publish();
     assert!(!publish().err.contains("cannot check"));
+    let shorter = node.shell("seq 1 | u pub team.secrets --lines --producer import 2>&1").out;
+    assert!(shorter.contains("nothing new, 1 known already"), "{shorter}");
 
     node.ok("room erase team.secrets 2 --yes");
 

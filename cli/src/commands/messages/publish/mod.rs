@@ -199,6 +199,7 @@ impl Flow {
             return Ended::Bad(Failure::usage("found no message: standard input is empty"));
         }
         if self.publisher.published_before() > 0 {
+            lock(&self.tally).known = 1;
             return self.check_earlier(1, body).await.unwrap_or(Ended::Input);
         }
         tokio::select! {
@@ -237,6 +238,8 @@ impl Flow {
                 }
                 Ok(Some(line)) => vec![line],
                 Ok(None) => {
+                    // The input may be shorter than that of the earlier run.
+                    lock(&self.tally).known -= known - skipped;
                     let Some(line) = last_skipped else { return Ended::Input };
                     return self.check_earlier(skipped, line).await.unwrap_or(Ended::Input);
                 }
