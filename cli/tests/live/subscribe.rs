@@ -122,3 +122,14 @@ fn a_search_ends_where_retention_has_moved_to() {
         }
     });
 }
+
+#[test]
+fn a_consumer_is_checked_while_retention_deletes_its_oldest_job() {
+    let node = Node::start();
+    let created = std::sync::Once::new();
+    while_retention_moves(&node, || {
+        created.call_once(|| drop(node.ok("consumer put ops.busy w --from earliest")));
+        let said = node.shell("u check consumer ops.busy w --oldest 1h");
+        assert!(said.out.contains("'waiting'="), "{}{}", said.out, said.err);
+    });
+}

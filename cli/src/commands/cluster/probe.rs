@@ -196,7 +196,7 @@ async fn consumer(
     let consumer = choose(all, name, user.map(Handle::as_str), own).map_err(|failure| failure.during(&step))?;
     let oldest = match consumer.acked_to.max(room.floor) {
         first if first > room.head => None,
-        first => time_of_first(client, subject, first).await.during(&step)?,
+        first => time_of_first_kept(client, subject, first).await.during(&step)?,
     };
     let now_ms = client.node_time_ms().await.during(&step)?;
     let age = oldest.map_or(Duration::ZERO, |oldest| Duration::from_millis(now_ms.saturating_sub(oldest)));
@@ -227,11 +227,20 @@ fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str
     }
 }
 
-/// The time of the first message from a sequence on.
-async fn time_of_first(client: &Client, subject: &Subject, from: u64) -> std::result::Result<Option<u64>, Error> {
+/// The time of the first message from a sequence on, which retention may pass meanwhile.
+async fn time_of_first_kept(client: &Client, subject: &Subject, from: u64) -> std::result::Result<Option<u64>, Error> {
+    match time_of_first(client, subject, Start::Sequence(Sequence(from))).await {
+        Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if lowest > from => {
+            time_of_first(client, subject, Start::Earliest).await
+        }
+        time => time,
+    }
+}
+
+async fn time_of_first(client: &Client, subject: &Subject, start: Start) -> std::result::Result<Option<u64>, Error> {
     let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-    let mut found = client.subscribe(&filter, Start::Sequence(Sequence(from)), options).await?;
+    let mut found = client.subscribe(&filter, start, options).await?;
     while let Some(item) = found.next().await {
         if let Item::Message(message) = item? {
             return Ok(Some(message.time_ms));
