@@ -75,6 +75,7 @@ pub enum Probe {
     ///
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. Give --silent-for
     /// either one duration, which is the critical threshold, or a warning and a critical threshold, such as `25h,50h`.
+    /// The result is also critical if retention has deleted all messages, so use `check consumer` for a work queue.
     #[command(
         before_help = "Examples:
   unibusctl check room ops.backup --silent-for 26h
@@ -94,7 +95,7 @@ pub enum Probe {
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. The options
     /// --waiting, --oldest and --dead each take either one value, which is the critical threshold, or a warning and a
     /// critical threshold, such as `100,1000`. Without these options, the command only checks that the consumer exists.
-    /// Admins can check the consumers of all users.
+    /// Admins can check the consumers of all users in rooms that they can read.
     #[command(
         before_help = "Examples:
   unibusctl check consumer ops.jobs workers --waiting 1000

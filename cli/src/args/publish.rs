@@ -114,7 +114,8 @@ pub struct PubArgs {
     /// A --producer name applies only to the same device publishing to the same room. The cluster remembers the name
     /// for 24 hours after the last message published under it. Using the name with different input during that time
     /// fails with the error ID_REUSED. In an encrypted room, only the last message that both runs have is compared.
-    /// If that message was deleted, you get only a warning.
+    /// If that message was deleted, you get only a warning. In a plaintext room, the last 1,024 messages of the earlier
+    /// run are compared.
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 

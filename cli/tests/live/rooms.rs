@@ -95,6 +95,24 @@ fn a_message_id_is_stored_once_in_every_kind_of_room() {
 }
 
 #[test]
+fn a_named_producer_stores_nothing_of_other_input_in_a_plaintext_room() {
+    let node = Node::start();
+    for (room, options) in [("ops.plain", ""), ("ops.signed", "--sign")] {
+        node.ok(&format!("room create {room} --plaintext {options}"));
+        let publish = |input: &str| node.shell(&format!("{input} | u pub {room} --lines --producer y"));
+        assert_eq!(publish("seq 1100").code, Some(0));
+
+        for input in ["echo other", "seq 2 78", "seq 2 1111", "(seq 1099; seq 10)"] {
+            let said = publish(input);
+            assert!(said.code != Some(0) && said.err.contains("another --producer name"), "{input}: {}", said.err);
+        }
+
+        assert_eq!(publish("seq 1120").code, Some(0));
+        assert_eq!(node.ok(&format!("sub {room} --from earliest --until-end --raw")), node.shell("seq 1120").out);
+    }
+}
+
+#[test]
 fn a_named_producer_refuses_other_input_in_an_encrypted_room() {
     let node = Node::start();
     node.ok("room create team.log && seq 5 | u pub team.log --lines --producer y");

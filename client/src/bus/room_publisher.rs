@@ -100,6 +100,21 @@ impl RoomPublisher {
         Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
     }
 
+    /// Asks the nodes how many messages of this producer they have stored or refused, including those of earlier runs.
+    /// In a plaintext room, they compare at least the last 1,024 of them with messages that are sent again.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), unibus_client::Error> {
+    /// println!("earlier runs have sent {} messages", publisher.answered().await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn answered(&self) -> Result<u64, Error> {
+        self.client.answered(&self.publisher).await
+    }
+
     /// Checks that a repeated run has the same input: `message` must be the one at position `count`, from 1 to
     /// [`published_before`](Self::published_before). The nodes cannot compare the messages of an encrypted room, so this
     /// reads the stored one, and fails with `ID_REUSED` if it differs. Returns false if there is nothing to compare with,

@@ -79,6 +79,12 @@ impl<P: Platform> Client<P> {
         self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
     }
 
+    /// The number of messages that the nodes have stored or refused for the producer of a publisher.
+    pub(crate) async fn answered(&self, publisher: &Publisher) -> Result<u64, Error> {
+        let next = self.core.next_number(&publisher.room, publisher.producer_id(), Duration::ZERO).await?;
+        Ok(next.saturating_sub(1))
+    }
+
     /// Like [`release`](Self::release), but does not wait for the answer of a distant node.
     pub(crate) async fn release_unconfirmed(&self, publisher: &Publisher) -> Result<(), Error> {
         let core = &self.core;

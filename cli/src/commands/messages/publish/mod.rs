@@ -2,6 +2,7 @@
 
 mod bar;
 mod fates;
+mod repeat;
 mod report;
 
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::BufReader;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::e2e::AckFuture;
 use unibus_client::{Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
@@ -24,10 +25,11 @@ use crate::exit::{Failure, Result};
 use crate::lines::{Decoded, LineError, Lines, find_too_long};
 use crate::output::{Output, bytes};
 use crate::pace::Pace;
-use crate::session::{Session, publisher};
+use crate::session::{During, Session, publisher};
 use crate::stop::interrupted;
 use bar::Bar;
 use fates::source;
+use repeat::Repeat;
 use report::{Report, Tally};
 
 /// Lines of an encrypted room that are sealed at a time.
@@ -54,7 +56,8 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     }
     let client = Session::open(global, out)?.client;
     let publisher = publisher(&client, &args.subject, |publisher| of_run(publisher, args)).await?;
-    let mut flow = Flow::start(publisher, args, out);
+    let repeat = Repeat::of(&publisher, args).await.during(&step)?;
+    let mut flow = Flow::start(publisher, repeat, args, out);
     let ended = match args.lines {
         false => flow.publish_one(args).await,
         true => flow.publish_lines(args).await,
@@ -109,6 +112,7 @@ struct Flow {
     publisher: RoomPublisher,
     headers: Vec<(String, String)>,
     ids: Option<Ids>,
+    repeat: Repeat,
     pace: Option<Pace>,
     receipts: mpsc::Sender<Sent>,
     tally: Arc<Mutex<Tally>>,
@@ -142,6 +146,8 @@ struct Sent {
     bytes: u64,
     at: Instant,
     receipt: AckFuture,
+    /// Dropped once the answer is counted.
+    counted: Option<oneshot::Sender<()>>,
 }
 
 /// The reason why reading standard input ended.
@@ -159,7 +165,7 @@ enum Ended {
 }
 
 impl Flow {
-    fn start(publisher: RoomPublisher, args: &PubArgs, out: Output) -> Self {
+    fn start(publisher: RoomPublisher, repeat: Repeat, args: &PubArgs, out: Output) -> Self {
         // The capacity is the publisher's window, so that the SDK bounds the memory of this program.
         let (receipts, receiver) = mpsc::channel(PRODUCER_WINDOW as usize);
         let bar = (args.lines && out.err_tty && !out.json).then(Bar::new);
@@ -171,6 +177,7 @@ impl Flow {
             publisher,
             headers: args.header.clone(),
             ids: Ids::of(args),
+            repeat,
             pace: args.rate.map(Pace::new),
             receipts,
             collector: tokio::spawn(collect(receiver, tally.clone(), bar)),
@@ -324,9 +331,13 @@ impl Flow {
             }
         };
         for ((line, bytes), receipt) in (first..).zip(sizes).zip(receipts) {
-            if self.receipts.send(Sent { line, bytes, at, receipt }).await.is_err() {
+            let (counted, verdict) = self.repeat.ends_with_next().then(oneshot::channel).unzip();
+            if self.receipts.send(Sent { line, bytes, at, receipt, counted }).await.is_err() {
                 // The publisher has failed, and this message with it.
                 return Some(Ended::Refused);
+            }
+            if let Some(verdict) = verdict {
+                let _ = verdict.await;
             }
         }
         None
@@ -334,12 +345,13 @@ impl Flow {
 
     /// Waits for the answers to all sent messages, or for Ctrl-C.
     async fn finish(self, ended: Ended) -> (Report, RoomPublisher) {
-        let Self { publisher, receipts, mut collector, tally, started, .. } = self;
+        let Self { publisher, receipts, mut collector, tally, started, repeat, .. } = self;
         drop(receipts);
         let (failure, ended) = tokio::select! {
             joined = &mut collector => (flatten(joined), ended),
             () = interrupted() => (None, Ended::Interrupted),
         };
+        let failure = failure.or_else(|| repeat.too_short().filter(|_| matches!(ended, Ended::Input)));
         let tally = lock(&tally).clone();
         let report = Report { tally, failure, ended, resume: publisher.resume_point(), took: started.elapsed() };
         (report, publisher)
@@ -369,7 +381,7 @@ async fn collect(
     mut bar: Option<Bar>,
 ) -> Option<Failure> {
     let (mut heard, mut failure) = (None, None);
-    while let Some(Sent { line, bytes, at, receipt }) = receipts.recv().await {
+    while let Some(Sent { line, bytes, at, receipt, counted }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();
         lock(&tally).unanswered -= 1;
@@ -383,6 +395,7 @@ async fn collect(
                 failure.get_or_insert(Failure::from(error));
             }
         }
+        drop(counted);
         if let Some(bar) = &mut bar {
             bar.show(&lock(&tally));
         }

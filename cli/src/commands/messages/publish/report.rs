@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use unibus_client::{Ack, ResumePoint};
+use unibus_proto::code::ErrorCode;
 
 use super::fates::{Fates, source};
 use super::{Ended, too_long};
@@ -124,6 +125,14 @@ impl Report {
             }
             Ended::Input | Ended::Interrupted | Ended::Refused => self.failure.clone(),
         };
+        // Lines that the nodes took for known may differ as well, so such a run cannot be continued.
+        if let Some(failure) = &failure
+            && failure.code == ErrorCode::IdReused.as_str()
+            && args.producer.is_some()
+            && self.tally.stored == 0
+        {
+            return Err(failure.clone().remedy("publish different input under another --producer name"));
+        }
         if failure.is_none() || self.tally.total() > 0 {
             self.say(args, out)?;
         }
