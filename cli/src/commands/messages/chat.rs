@@ -75,7 +75,8 @@ async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Res
     let first = bus.client().first_of_last(&args.subject, args.last.into()).await.during(STEP)?;
     let mut start = first.map_or(Start::Earliest, Start::Sequence);
     let reader = bus.reader();
-    let (subject, count) = (args.subject.as_str(), args.last as usize);
+    let subject = args.subject.as_str();
+    let count = args.last as usize;
     let mut page = stored::page_of_last(&reader, subject, start, count).await.during(STEP)?;
     loop {
         for Opened { message, refusal, .. } in &page.messages {
