@@ -283,6 +283,34 @@ async fn garbage_is_ignored() {
 }
 
 #[tokio::test]
+async fn a_flood_is_dropped_unanswered_while_members_talk() {
+    let ca = authority("peer");
+    let (one, address) = node_one(&ca);
+    echo(one);
+    let two = bind(2, &peer_cert(&ca, 2), &ca, &[(1, address)]);
+    let stranger = UdpSocket::bind("127.0.0.1:0").expect("bound");
+    stranger.set_nonblocking(true).expect("a socket");
+    // QUIC answers every first packet of an unknown version with a list of its versions.
+    let mut datagram = [0; 1_200];
+    datagram[..6].copy_from_slice(&[0xc0, 9, 9, 9, 9, 8]);
+
+    let begun = tokio::time::Instant::now();
+    let mut answers = 0;
+    for _ in 0..100 {
+        for _ in 0..40 {
+            stranger.send_to(&datagram, address).expect("sent");
+        }
+        assert_eq!(speak(&two, 1).await.expect("answered"), "2:hello");
+        while stranger.recv(&mut [0; 1_200]).is_ok() {
+            answers += 1;
+        }
+    }
+
+    let allowed = 128 * (begun.elapsed().as_secs() + 1);
+    assert!((1..=allowed).contains(&answers), "{answers} of 4,000 datagrams were answered, {allowed} are allowed");
+}
+
+#[tokio::test]
 async fn a_restarted_peer_is_noticed_before_the_idle_timeout() {
     let ca = authority("peer");
     let cert = peer_cert(&ca, 1);
@@ -350,6 +378,16 @@ async fn a_peer_whose_address_changes_is_not_cut_off() {
         assert_eq!(answer.expect("received").expect("a frame"), "2:here");
         change.send(()).await.expect("changed");
     }
+
+    // The limit for unknown addresses would hold these up for most of every second.
+    let mut stalls = 0;
+    for _ in 0..6_000 {
+        let begun = tokio::time::Instant::now();
+        tx.send(vec![Bytes::from_static(b"more")]).await.expect("sent");
+        assert_eq!(rx.recv().await.expect("received").expect("a frame"), "2:more");
+        stalls += u32::from(begun.elapsed() > Duration::from_millis(400));
+    }
+    assert!(stalls < 3, "the peer was held up {stalls} times at its new address");
 }
 
 trait Elsewhere {

@@ -5,7 +5,7 @@
 //! source, so that one host that never signs in cannot keep the others out; from then on it counts towards the user.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use unibus_proto::limits::{
     CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, LONG_STREAMS_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX,
 };
 
+use crate::env::listen::source;
 use crate::service::{Failure, Outcome};
 
 /// Most connections of one source (an IPv4 address, an IPv6 /64) that have not signed in: many clients start at once
@@ -227,15 +228,6 @@ fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
         if *count == 0 {
             counts.remove(key);
         }
-    }
-}
-
-/// The source of an address: an IPv4 address itself, or the /64 around an IPv6 address, as one host may have all of
-/// it.
-fn source(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX))),
-        v4 @ IpAddr::V4(_) => v4,
     }
 }
 

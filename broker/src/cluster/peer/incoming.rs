@@ -3,6 +3,8 @@
 //! A guest has a certificate of the cluster but is not a member: it may ask to be admitted, or learn why it is
 //! refused, on a few streams. The acceptor of its streams ensures that it does nothing else.
 
+use std::net::SocketAddr;
+
 use parking_lot::RwLock;
 use quinn::Connection;
 use unibus_proto::id::NodeId;
@@ -44,6 +46,11 @@ impl Incoming {
         }
         open.push((peer, is_member, connection.clone()));
         true
+    }
+
+    /// The current remote addresses of the connections.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.open.read().iter().map(|(_, _, connection)| connection.remote_address()).collect()
     }
 
     /// Removes a connection that has ended.

@@ -10,6 +10,8 @@ mod incoming;
 pub mod link;
 mod paths;
 pub mod quic;
+mod refusals;
+mod screen;
 pub mod stream;
 mod transport;
 

@@ -1,6 +1,7 @@
 //! Measures the path to each peer from the statistics of the connections that this node has opened.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -57,6 +58,12 @@ impl Paths {
     /// Forgets the nodes that are no longer peers.
     pub fn retain(&self, is_peer: impl Fn(NodeId) -> bool) {
         self.0.write().retain(|node, _| is_peer(*node));
+    }
+
+    /// The remote addresses of the connections.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let paths = self.0.read();
+        paths.values().flat_map(|path| &path.connections).map(|(connection, _)| connection.remote_address()).collect()
     }
 
     /// The latest measurements, which outlast the connections.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
-use quinn::{Connection, ConnectionError, Endpoint, VarInt};
+use quinn::{Connection, ConnectionError, Endpoint, Runtime, VarInt};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc};
 use unibus_proto::id::{ClusterId, NodeId};
@@ -25,6 +25,8 @@ use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
 use super::driver::GatheringRuntime;
 use super::incoming::{Incoming, LEFT};
 use super::paths::{Paths, SAMPLE_INTERVAL};
+use super::refusals::Refusals;
+use super::screen::{Screen, ScreenedSocket};
 use super::stream::{QuicRx, QuicTx, duplex};
 pub use super::transport::{QuicError, QuicSettings};
 use super::transport::{configs, endpoint, member_streams, member_window, socket, transport};
@@ -42,6 +44,8 @@ const CONFIRMED_EVERY: Duration = Duration::from_millis(1);
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// Most streams that peers opened and that wait to be accepted.
 const ACCEPTED_MAX: usize = 256;
+/// Interval at which the screen learns the addresses of the connections while it drops datagrams: far below any timeout.
+const SCREEN_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
 const CLOSED_DONE: VarInt = VarInt::from_u32(0);
 pub(super) const CLOSED_REFUSED: VarInt = VarInt::from_u32(1);
@@ -70,6 +74,8 @@ struct Inner {
     handshakes: AtomicUsize,
     incoming: Incoming,
     paths: Paths,
+    screen: Arc<Screen>,
+    refusals: Refusals,
 }
 
 impl QuicNet {
@@ -77,10 +83,14 @@ impl QuicNet {
     pub fn bind(settings: QuicSettings) -> Result<Self, QuicError> {
         let transport = Arc::new(transport(&settings)?);
         let (server, client) = configs(&settings.tls, &transport)?;
-        let socket = socket(settings.listen).map_err(|cause| QuicError::Bind { address: settings.listen, cause })?;
+        let failed = |cause| QuicError::Bind { address: settings.listen, cause };
         let runtime = Arc::new(GatheringRuntime);
-        let endpoint = Endpoint::new(endpoint(&settings)?, Some(server), socket, runtime)
-            .map_err(|cause| QuicError::Bind { address: settings.listen, cause })?;
+        let screen = Arc::new(Screen::default());
+        let socket = socket(settings.listen).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(failed)?;
+        let socket = Arc::new(ScreenedSocket { socket, screen: screen.clone() });
+        let endpoint =
+            Endpoint::new_with_abstract_socket(endpoint(&settings)?, Some(server), socket, runtime).map_err(failed)?;
+
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
         let inner = Arc::new(Inner {
             endpoint,
@@ -95,8 +105,13 @@ impl QuicNet {
             handshakes: AtomicUsize::new(0),
             incoming: Incoming::new(member_streams(settings.groups), member_window(settings.groups)),
             paths: Paths::default(),
+            screen,
+            refusals: Refusals::default(),
         });
-        tokio::spawn(listen(inner.clone(), sender));
+        let port = inner.clone();
+        tokio::spawn(async move {
+            tokio::select! { () = listen(&port, sender) => {}, () = follow_addresses(&port) => {} }
+        });
         tokio::spawn(measure(Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
@@ -137,7 +152,16 @@ async fn measure(inner: Weak<Inner>) {
     }
 }
 
-async fn listen(inner: Arc<Inner>, accepted: mpsc::Sender<Accepted>) {
+/// Updates the screen whenever it drops datagrams: they may come from a peer whose address has changed.
+async fn follow_addresses(inner: &Inner) {
+    loop {
+        inner.screen.dropped().await;
+        inner.update_screen();
+        tokio::time::sleep(SCREEN_UPDATE_INTERVAL).await;
+    }
+}
+
+async fn listen(inner: &Arc<Inner>, accepted: mpsc::Sender<Accepted>) {
     while let Some(incoming) = inner.endpoint.accept().await {
         let busy = inner.handshakes.load(Ordering::Relaxed) >= UNVALIDATED_MAX;
         if busy && !incoming.remote_address_validated() && incoming.may_retry() {
@@ -152,8 +176,8 @@ async fn listen(inner: Arc<Inner>, accepted: mpsc::Sender<Accepted>) {
             inner.handshakes.fetch_sub(1, Ordering::Relaxed);
             match handshake {
                 Ok(Ok(connection)) => serve(&inner, connection, accepted).await,
-                Ok(Err(error)) => tracing::warn!(%from, %error, "peer refused: handshake failed"),
-                Err(_) => tracing::warn!(%from, "peer refused: handshake took longer than {HANDSHAKE_PATIENCE:?}"),
+                Ok(Err(error)) => inner.refusals.log(from, error),
+                Err(_) => inner.refusals.log(from, format_args!("it took longer than {HANDSHAKE_PATIENCE:?}")),
             }
         });
     }
@@ -172,6 +196,7 @@ async fn serve(inner: &Inner, connection: Connection, accepted: mpsc::Sender<Acc
         tracing::warn!(%from, %peer, "peer refused: too many nodes that are not members are connected");
         return connection.close(CLOSED_REFUSED, b"too many nodes that are not members");
     }
+    inner.update_screen();
     tracing::debug!(%peer, %from, "peer connected");
     while let Ok((send, receive)) = connection.accept_bi().await {
         if accepted.send((peer, duplex(&connection, send, receive))).await.is_err() {
@@ -179,11 +204,16 @@ async fn serve(inner: &Inner, connection: Connection, accepted: mpsc::Sender<Acc
         }
     }
     inner.incoming.forget(&connection);
+    inner.update_screen();
 }
 
 impl Inner {
     fn knows(&self, peer: NodeId) -> bool {
         self.peers.read().contains_key(&peer)
+    }
+
+    fn update_screen(&self) {
+        self.screen.set_connected([self.incoming.addresses(), self.paths.addresses()].concat());
     }
 
     /// Returns the node at the other end, as its certificate proves it.
@@ -232,6 +262,7 @@ impl Inner {
     /// Connects to the first of a host's addresses that answers (RFC 8305): the host may have an address of a family
     /// without a route.
     async fn dial_any(&self, peer: NodeId, addresses: Vec<SocketAddr>) -> Result<Connection, String> {
+        self.screen.set_dialled(peer, &addresses);
         let name = certs::peer_server_name(self.cluster, peer);
         let client = self.client.read().clone();
         let attempts = addresses.into_iter().enumerate().map(|(at, to)| {
@@ -353,6 +384,7 @@ impl Net for QuicNet {
         });
         self.inner.incoming.cut(|peer| self.inner.knows(peer));
         self.inner.paths.retain(|peer| known.contains(&peer));
+        self.inner.screen.retain(|peer| known.contains(&peer));
     }
 
     fn path(&self, peer: NodeId) -> Option<PathStats> {
