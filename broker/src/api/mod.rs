@@ -34,6 +34,7 @@ mod state;
 mod status;
 mod users;
 mod work;
+mod yielding;
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;

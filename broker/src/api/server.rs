@@ -22,6 +22,7 @@ use unibus_proto::limits::STREAMS_PER_CONNECTION_MAX;
 
 use super::connection::{Connection, Connections, NOT_SIGNED_IN_MAX};
 use super::gather::Gathering;
+use super::yielding::Yielding;
 use crate::env::listen;
 use crate::setup::tls::ClientTls;
 
@@ -197,13 +198,21 @@ struct ClientStream {
     ends: Instant,
     is_bounded: bool,
     timer: Pin<Box<Sleep>>,
+    yielding: Yielding,
 }
 
 impl ClientStream {
     fn new(tls: TlsStream<TcpStream>, connection: Connection, lifetimes: Lifetimes) -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + lifetimes.sign_in));
-        Self { tls: Gathering::new(tls), connection, ends: now + lifetimes.whole, is_bounded: false, timer }
+        Self {
+            tls: Gathering::new(tls),
+            connection,
+            ends: now + lifetimes.whole,
+            is_bounded: false,
+            timer,
+            yielding: Yielding::default(),
+        }
     }
 
     /// Checked at each read and write, so that a client that does not read is closed too.
@@ -231,7 +240,12 @@ impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_time(cx)?;
-        Pin::new(&mut this.tls).poll_read(cx, buffer)
+        let tls = Pin::new(&mut this.tls);
+        if this.connection.is_signed_in() {
+            tls.poll_read(cx, buffer)
+        } else {
+            this.yielding.poll_read(tls, cx, buffer)
+        }
     }
 }
 

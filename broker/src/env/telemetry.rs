@@ -10,8 +10,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
 /// The default filter. Errors of openraft's own interface are left out: the caller gets them, and a stopping node
-/// would log one for each open call.
-pub const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft=off";
+/// would log one for each open call. Warnings of h2 are left out because any host can cause one per connection.
+pub const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft=off,h2=error";
 
 /// The format of logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
