@@ -28,6 +28,8 @@ const HANDSHAKE_COST: usize = 8;
 const SOURCE_BUDGET: usize = 128 * HANDSHAKE_COST;
 /// Budget of all sources together. It also bounds the number of sources that are remembered.
 const TOTAL_BUDGET: usize = 8 * SOURCE_BUDGET;
+/// Minimum time between two warnings about dropped datagrams.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The bit of a packet's first byte that is set during the handshake (RFC 9000, section 17.2).
 const LONG_HEADER: u8 = 0x80;
 
@@ -45,6 +47,7 @@ struct State {
     period_ends: Option<Instant>,
     spent: BTreeMap<IpAddr, usize>,
     total_spent: usize,
+    warned_at: Option<Instant>,
 }
 
 impl Screen {
@@ -78,6 +81,7 @@ impl Screen {
             let (earlier, rest) = buffers.split_at_mut(at);
             let bytes = &rest[0][..meta.len];
             if !state.knows(meta.addr) && !state.spend(now, meta.addr.ip(), cost(bytes, meta.stride)) {
+                state.warn(now, canonical(meta.addr));
                 continue;
             }
             if kept < at {
@@ -112,6 +116,18 @@ impl State {
         self.spent.insert(source, spent);
         self.total_spent += cost;
         true
+    }
+
+    /// Logs a dropped datagram, unless one was logged recently.
+    fn warn(&mut self, now: Instant, from: SocketAddr) {
+        if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
+            self.warned_at = Some(now);
+            tracing::warn!(
+                %from,
+                "the peer port is dropping excess datagrams from unknown addresses, which can delay a node that joins \
+                 or changes its address; if this warning repeats, let the firewall pass only the other nodes"
+            );
+        }
     }
 }
 
