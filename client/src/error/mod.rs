@@ -98,6 +98,14 @@ impl Error {
         before.filter(|before| self.code == ErrorCode::Unreachable && was_said(before)).unwrap_or(self)
     }
 
+    /// Adds the time of all attempts to the error for a missing answer, which names only the wait of the last one.
+    pub(crate) fn after_retries(self, waited: Duration) -> Self {
+        if self.code != ErrorCode::OutcomeUnknown {
+            return self;
+        }
+        Self { message: format!("{}; gave up after {:.1} s of attempts", self.message, waited.as_secs_f64()), ..self }
+    }
+
     /// Adds that an earlier attempt may have had an effect.
     pub(crate) fn after_lost_attempt(self) -> Self {
         if self.outcome == Outcome::Unknown {

@@ -254,7 +254,8 @@ impl<P: Platform> Core<P> {
         kind: Kind,
         attempt: &Attempt<'_>,
     ) -> Result<Untyped, Error> {
-        let deadline = &Mutex::new(Deadline::new(self.platform.now() + patience));
+        let called_at = self.platform.now();
+        let deadline = &Mutex::new(Deadline::new(called_at + patience));
         let mut failover = Failover::default();
         let mut lost = false;
         let mut target = target.clone();
@@ -284,7 +285,7 @@ impl<P: Platform> Core<P> {
             // A node waits for a leader before it reports that there is none; the next answer would take as long.
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
             if kind == Kind::Probe || !error.is_transient() || now + pause + waits > deadline.lock().at() {
-                let error = error.or_said(said);
+                let error = if said.is_some() { error.or_said(said).after_retries(now - called_at) } else { error };
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
                     Kind::Read | Kind::Probe => Error { outcome: Outcome::None, ..error },

@@ -160,6 +160,15 @@ async fn silence_ends_with_the_patience() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_timeout_after_several_attempts_names_the_whole_wait() {
+    let cluster = Cluster::new();
+    let client = cluster.client_with(|config| config.patience(Duration::from_secs(8))).await.unwrap();
+    (1..=3).for_each(|node| cluster.lock().node(node).deaf = true);
+    let error = client.who_am_i().await.unwrap_err();
+    assert!(error.message.ends_with("; gave up after 8.0 s of attempts"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_never_answers_is_left() {
     let cluster = Cluster::new();
     let client = cluster.client().await;
