@@ -29,8 +29,6 @@ mod state;
 mod watch;
 mod work;
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,10 +144,8 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
 
 /// Opens the file of idempotency keys. The gate works without it, as long as nodes can remember all keys.
 fn open_keys(bus: &Unibus, out: Output) -> Option<Keys> {
-    let dir = data_dir()?.join("gate");
-    let path = dir.join(format!("{}.keys", bus.identity().device_id()));
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|error| error.to_string());
-    match made.and_then(|()| Keys::open(&path).map_err(|error| error.to_string())) {
+    let path = data_dir()?.join(format!("gate/{}.keys", bus.identity().device_id()));
+    match Keys::open(&path) {
         Ok(keys) => Some(keys),
         Err(error) => {
             out.talk(format!(

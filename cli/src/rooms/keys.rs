@@ -18,17 +18,16 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 
+use super::key_file::KeyFile;
 use super::writer::Published;
 use crate::exit::{Failure, Result};
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// Memory for the pages of the file.
-const CACHE_BYTES: usize = 8 << 20;
 
 /// The file with the keys of the last day.
 #[derive(Clone)]
 pub struct Keys {
-    database: Arc<Database>,
+    file: Arc<KeyFile>,
     /// Notes that wait for the next transaction, so that concurrent requests share its sync.
     waiting: Arc<Mutex<Vec<Note>>>,
 }
@@ -110,31 +109,20 @@ fn table(day: &str) -> TableDefinition<'_, KeyId, (u64, u64, u64, u64)> {
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    let message = format!("the gate cannot use its file of idempotency keys: {error}; nothing was stored");
+    let message = format!("the gate cannot use its file of idempotency keys: {error}");
     Failure::of_code(ErrorCode::Overloaded, message).remedy("free space on the gate's disk")
 }
 
 impl Keys {
     /// Opens the file, or creates it. Fails if another gate has it open.
     pub fn open(path: &Path) -> std::result::Result<Self, DatabaseError> {
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
-        Ok(Self { database: Arc::new(database), waiting: Arc::default() })
+        Ok(Self { file: Arc::new(KeyFile::open(path)?), waiting: Arc::default() })
     }
 
     /// Looks up a key that was used within the last day.
     pub fn find(&self, key: KeyId, now_ms: u64) -> Result<Option<Used>> {
-        let read = self.database.begin_read().map_err(failed)?;
-        for day in [now_ms / DAY_MS, (now_ms / DAY_MS).saturating_sub(1)] {
-            let found = match read.open_table(table(&day.to_string())) {
-                Err(TableError::TableDoesNotExist(_)) => None,
-                opened => opened.map_err(failed)?.get(key).map_err(failed)?,
-            };
-            if let Some(found) = found {
-                let (first, last, time_ms, digest) = found.value();
-                return Ok(Some(Used { first, last, time_ms, digest }).filter(|used| used.time_ms + DAY_MS > now_ms));
-            }
-        }
-        Ok(None)
+        let used = self.file.run(|database| read(database, key, now_ms / DAY_MS)).map_err(failed)?;
+        Ok(used.filter(|used| used.time_ms + DAY_MS > now_ms))
     }
 
     /// Notes the use of a key. A use whose message may not be stored yet is on disk when this returns; the place of a
@@ -158,16 +146,35 @@ impl Keys {
     }
 
     fn write_waiting(&self, day: u64) {
-        // This waits for the running transaction, while more notes arrive.
-        let change = self.database.begin_write();
-        let notes = std::mem::take(&mut *self.waiting.lock());
-        if notes.is_empty() {
-            return;
+        let take_waiting = || std::mem::take(&mut *self.waiting.lock());
+        let mut taken = None;
+        let result = self.file.run(|database| {
+            // This waits for the running transaction, while more notes arrive.
+            let change = database.begin_write()?;
+            let notes = taken.insert(take_waiting());
+            if notes.is_empty() { Ok(()) } else { write(change, notes, day) }
+        });
+
+        for note in taken.unwrap_or_else(take_waiting) {
+            note.written.send(result.clone()).ok();
         }
-        let result = change.map_err(redb::Error::from).and_then(|change| write(change, &notes, day));
-        let result = result.map_err(|error| error.to_string());
-        notes.into_iter().for_each(|note| drop(note.written.send(result.clone())));
     }
+}
+
+/// The latest use of a key, today or the day before.
+fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Option<Used>, redb::Error> {
+    let read = database.begin_read()?;
+    for day in [today, today.saturating_sub(1)] {
+        let found = match read.open_table(table(&day.to_string())) {
+            Err(TableError::TableDoesNotExist(_)) => None,
+            opened => opened?.get(key)?,
+        };
+        if let Some(found) = found {
+            let (first, last, time_ms, digest) = found.value();
+            return Ok(Some(Used { first, last, time_ms, digest }));
+        }
+    }
+    Ok(None)
 }
 
 fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result::Result<(), redb::Error> {
@@ -250,8 +257,9 @@ mod tests {
         assert_eq!(keys.find(3, NOON_MS).unwrap(), None);
         let later_ms = NOON_MS + 2 * DAY_MS;
         keys.note(3, used(0, later_ms), later_ms).await.unwrap();
-        let tables: Vec<_> =
-            keys.database.begin_read().unwrap().list_tables().unwrap().map(|it| it.name().to_owned()).collect();
+        let names =
+            |database: &Database| Ok(database.begin_read()?.list_tables()?.map(|it| it.name().to_owned()).collect());
+        let tables: Vec<_> = keys.file.run(names).unwrap();
         assert_eq!(tables, [(later_ms / DAY_MS).to_string()]);
     }
 

@@ -2,11 +2,12 @@
 //!
 //! - [`room`] is the state of a room that all requests share;
 //! - [`writer`] publishes, [`tail`] follows, and [`entry`] renders messages;
-//! - [`once`] publishes under an idempotency key, which [`keys`] remembers;
+//! - [`once`] publishes under an idempotency key, which [`keys`] remembers in a [`key_file`];
 //! - [`state`] has the keys, locks and schedules.
 
 pub mod entry;
 pub mod followed;
+mod key_file;
 pub mod keys;
 mod once;
 pub mod room;

@@ -118,6 +118,9 @@ impl Room {
     }
 
     /// Publishes messages whose key the gate remembers as well.
+    ///
+    /// The caller gets the outcome even if the file cannot take it. The key then stays noted without one, as after a
+    /// crash.
     async fn publish_noted(
         &self,
         keys: &Keys,
@@ -145,7 +148,7 @@ impl Room {
                 }
                 if let Some(published) = self.published_earlier(noted, key, &messages, ttl).await? {
                     // Another search could fail, as retention may delete the messages that this one has found.
-                    keys.note_durably(id, Used::of(&published, digest), begun_ms).await?;
+                    keys.note_durably(id, Used::of(&published, digest), begun_ms).await.ok();
                     return Ok(published);
                 }
             }
@@ -162,14 +165,15 @@ impl Room {
         keys.note(id, begun, begun_ms).await?;
         let kept = PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600));
         let sent = self.send_once(key, kept, messages, ttl).await;
-        match &sent {
-            Ok(published) => keys.note(id, Used::of(published, digest), begun_ms).await?,
+        let outcome = match &sent {
+            Ok(published) => Used::of(published, digest),
             // A note without a time is void.
             Err(failure) if has_id && noted.is_none() && failure.happened == Happened::No => {
-                keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await?;
+                Used { time_ms: 0, ..begun }
             }
-            Err(_) => {}
-        }
+            Err(_) => return sent,
+        };
+        keys.note(id, outcome, begun_ms).await.ok();
         sent
     }
 

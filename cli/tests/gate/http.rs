@@ -55,6 +55,16 @@ impl Gate {
         (self.process, self.address) = launch(node, &self.log);
     }
 
+    /// Sets or lifts the limit on the size of the gate's files. With 0, every write fails, as on a full disk.
+    #[cfg(target_os = "linux")]
+    pub fn limit_files(&self, bytes: Option<u64>) {
+        use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
+        let maximum = getrlimit(Resource::Fsize).maximum;
+        let limit = Rlimit { current: bytes.or(maximum), maximum };
+        prlimit(Some(Pid::from_child(&self.process)), Resource::Fsize, limit).unwrap();
+    }
+
     /// Memory use of the process, in MiB.
     pub fn memory_mib(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
@@ -90,7 +100,9 @@ impl Gate {
 }
 
 fn launch(node: &Node, log: &Arc<Mutex<String>>) -> (Child, String) {
-    let mut process = node.spawn(&["gate", "--config", "gate.toml"]);
+    // With this signal ignored, a write beyond `Gate::limit_files` fails instead of killing the process.
+    let script = "trap '' XFSZ; exec unibusctl gate --config gate.toml";
+    let mut process = node.command("bash").args(["-c", script]).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let errors = errors_of(&mut process);

@@ -3,6 +3,8 @@
 mod agent_state;
 mod agents;
 mod forwards;
+#[cfg(target_os = "linux")]
+mod full_disk;
 mod hooks;
 mod http;
 mod operation;

@@ -176,7 +176,6 @@ fn bad_requests_are_answered_at_once_and_store_nothing() {
     assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
 }
 
-/// Every post is repeated until it is answered, while the gate is killed several times.
 #[test]
 fn the_keys_of_a_removed_room_do_not_count() {
     let node = Node::start();
@@ -191,6 +190,7 @@ fn the_keys_of_a_removed_room_do_not_count() {
     assert_eq!(node.ok("sub ops.log --from earliest --until-end --raw"), "one");
 }
 
+/// Every post is repeated until it is answered, while the gate is killed several times.
 #[test]
 fn a_killed_gate_stores_each_key_once() {
     const POSTS: usize = 1_000;
