@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use unibus_client::{Client, Error, ErrorCode, Situation};
+use unibus_proto::code::Outcome;
 use unibus_proto::files::data_dir;
 use unibus_proto::subject::Subject;
 
@@ -73,6 +74,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
         ErrorCode::Overloaded => Failure::of_code(error.code, error.message.clone()),
         _ => Failure::local(error.message.clone()),
     };
+    let failure = if error.outcome == Outcome::Unknown { failure.in_doubt() } else { failure };
     Some(failure.remedy(remedy))
 }
 

@@ -88,6 +88,8 @@ impl Session {
         if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             global.followed.begin(&client, nodes);
         }
+        // The client of a bus checks and pins the changes of rooms that it signs.
+        let client = bus(client)?.client().clone();
         Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 

@@ -24,6 +24,7 @@ type Room struct {
 	protection e2e.Protection
 	publisher  *publish.Publisher
 	state      atomic.Pointer[State]
+	chain      atomic.Pointer[chain]
 
 	// opening guards line.
 	opening chan struct{}
@@ -183,6 +184,9 @@ func (r *Room) change(ctx context.Context, e *v1.RosterEvent) error {
 	for attempt := 1; ; attempt++ {
 		current, err := r.bus.lookUp(ctx, names.ByID(r.id))
 		if err != nil {
+			return err
+		}
+		if err := r.verifyHead(ctx, current); err != nil {
 			return err
 		}
 		e.RoomId = []byte(r.id)

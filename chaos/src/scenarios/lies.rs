@@ -19,7 +19,7 @@ use unibus_proto::v1::{
 
 use super::keyring_lies::Failure;
 use super::scene::with_letters;
-use super::state_lies;
+use super::{signing_lies, state_lies};
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
@@ -44,6 +44,9 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     scene.about_work().await.map_err(|error| broken(format!("working without a lie: {error}")))??;
     scene.about_the_roster().await?;
     scene.about_removal().await.map_err(|error| broken(format!("removing without a lie: {error}")))??;
+    let keys = dir.path().join("signing");
+    let signing = signing_lies::play(&scene.liar, &scene.alice, &scene.bob.identity().handle, &keys);
+    Box::pin(signing).await.map_err(|Failure(what)| broken(what))?;
     Box::pin(state_lies::play(run, dir.path())).await.map_err(|Failure(what)| broken(what))?;
     run.publish(rooms[0], "after").await;
     run.converge().await?;

@@ -8,6 +8,7 @@ pub mod secrets;
 pub mod set_back;
 pub mod siblings;
 pub mod signature_lies;
+mod signing_lies;
 mod state_lies;
 
 use std::collections::BTreeMap;

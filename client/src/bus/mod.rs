@@ -145,11 +145,13 @@ impl Unibus {
     /// ```
     pub fn from_client(client: Client) -> Self {
         let store = data_dir().map_or_else(KeyStore::in_memory, |dir| KeyStore::in_dir(dir.join("keys")));
-        Self { keys: Sealer::with_store(client.clone(), store).into(), lines: Arc::default(), client }
+        let sealer = Sealer::with_store(client, store);
+        Self { client: sealer.pinning_client(), keys: sealer.into(), lines: Arc::default() }
     }
 
     /// Replaces the sealer, and leaves behind the request lines that were opened with the previous one.
-    fn with_sealer(self, sealer: Sealer<TokioPlatform>) -> Self {
+    fn with_sealer(mut self, sealer: Sealer<TokioPlatform>) -> Self {
+        self.client.pins = sealer.pinning_client().pins;
         Self { client: self.client, keys: sealer.into(), lines: Arc::default() }
     }
 

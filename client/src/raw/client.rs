@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 
+use super::signing::{Chain, Pins};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, TokioPlatform};
@@ -20,11 +22,20 @@ pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) core: Arc<Core<P>>,
     /// The user whose consumers this handle's calls name; `None`: its own user.
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
+    /// The pins that guard and record what this handle signs, if it belongs to a sealer.
+    pub(crate) pins: Option<Arc<dyn Pins>>,
+    /// The roster that was changed last, so that a series of changes does not read it again for each.
+    pub(super) last_chain: Arc<Mutex<Option<Chain>>>,
 }
 
 impl<P: Platform> Clone for Client<P> {
     fn clone(&self) -> Self {
-        Self { core: self.core.clone(), consumers_of: self.consumers_of.clone() }
+        Self {
+            core: self.core.clone(),
+            consumers_of: self.consumers_of.clone(),
+            pins: self.pins.clone(),
+            last_chain: self.last_chain.clone(),
+        }
     }
 }
 
@@ -49,7 +60,12 @@ impl<P: Platform> Client<P> {
 
     /// A client that signs in with its first call, so that [`Client::events`] can be watched from the start.
     pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
-        Self { core: Arc::new(Core::new(platform, config, identity)), consumers_of: None }
+        Self {
+            core: Arc::new(Core::new(platform, config, identity)),
+            consumers_of: None,
+            pins: None,
+            last_chain: Arc::default(),
+        }
     }
 
     /// A client for another user, through the same nodes. It signs in with its first call.

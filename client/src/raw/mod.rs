@@ -12,5 +12,6 @@ pub(crate) mod publish;
 pub(crate) mod restore;
 pub(crate) mod rooms;
 pub(crate) mod rooms_consumer;
+pub(crate) mod signing;
 pub(crate) mod state;
 pub(crate) mod subscribe;

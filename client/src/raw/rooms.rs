@@ -10,7 +10,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
-use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, Signed, room_ref};
+use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_ref};
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
@@ -166,7 +166,6 @@ unary!(read rooms_page, RoomServiceClient, list_rooms, v1::ListRoomsRequest, v1:
 unary!(read members_page, RoomServiceClient, list_members, v1::ListMembersRequest, v1::ListMembersResponse);
 unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, v1::ReadRosterResponse);
 unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
-unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
 unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
 
 /// The feature level from which on a node can keep messages until they are acknowledged.
@@ -189,8 +188,9 @@ impl<P: Platform> Client<P> {
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         self.check_settings(&format!("create room {subject}"), &settings, None).await?;
         let RoomSettings { policy, until_acked, keyrings, guests } = settings;
+        let id = mint(self.core.cluster_ms(), random(&self.core.platform));
         let event = RosterEvent {
-            room_id: mint(self.core.cluster_ms(), random(&self.core.platform)).to_bytes(),
+            room_id: id.to_bytes(),
             op: RosterOp::Create.into(),
             subject_user: self.identity().handle.as_str().into(),
             subject_key_fingerprint: fingerprint(self.identity().user_key.as_bytes()),
@@ -203,9 +203,15 @@ impl<P: Platform> Client<P> {
             ..RosterEvent::default()
         };
         let (event, actor) = self.sign_event(event).await?;
-        let request = v1::CreateRoomRequest { event: Some(event), actor: Some(actor) };
+        let request = v1::CreateRoomRequest { event: Some(event.clone()), actor: Some(actor.clone()) };
         let answer = self.core.create(&self.core.target(Target::Any), request).await?;
-        Ok(CreatedRoom { room: answer.room.unwrap_or_default(), created: answer.created })
+
+        let room = v1::Room { room_id: id.to_bytes(), subject: subject.to_string(), ..answer.room.unwrap_or_default() };
+        if let Some(pins) = self.pins.as_ref().filter(|_| policy.encrypt || policy.sign) {
+            let creation = v1::RosterEntry { event: Some(event), actor: Some(actor), sequence: 0 };
+            pins.record_creation(id, creation, room.history).await?;
+        }
+        Ok(CreatedRoom { room, created: answer.created })
     }
 
     /// A room that the caller may read.
@@ -322,15 +328,20 @@ impl<P: Platform> Client<P> {
         user: &Handle,
         role: RoomRole,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_: &_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..about(user) };
+        let change = |_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..about(user) };
         self.append(room.into(), change).await
     }
 
     /// Removes a room with all its messages. Readers and writers end with `ROOM_CLOSED`, and the subject is free again.
     /// This device signs the removal, so that members can tell it from a node's lie.
     pub async fn remove_room(&self, room: impl Into<RoomKey>) -> Result<(), Error> {
-        let close = |_: &_| RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() };
         self.append(room.into(), close).await.map(drop)
+    }
+
+    /// Like [`remove_room`](Self::remove_room), with the id that a lookup of `subject` has returned. It removes neither
+    /// a later room with that subject, nor a room with another subject that a node has passed off as this one.
+    pub async fn remove_room_with_id(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
+        self.append_to(&id.into(), Some(subject), close).await.map(drop)
     }
 
     /// Deletes the entries of a room before a place for every reader, and returns the room after that.
@@ -346,7 +357,7 @@ impl<P: Platform> Client<P> {
 
     /// Leaves a room.
     pub async fn leave_room(&self, room: impl Into<RoomKey>) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_: &_| RosterEvent { op: RosterOp::Leave.into(), ..about(&self.identity().handle) };
+        let change = |_| RosterEvent { op: RosterOp::Leave.into(), ..about(&self.identity().handle) };
         self.append(room.into(), change).await
     }
 
@@ -389,9 +400,8 @@ impl<P: Platform> Client<P> {
         room: RoomKey,
         change: impl Fn(RoomSettings) -> RoomSettings,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |room: &v1::Room| {
-            let RoomSettings { policy, until_acked, keyrings, guests } =
-                change(RoomSettings::new(room.policy.unwrap_or_default()));
+        let change = |policy| {
+            let RoomSettings { policy, until_acked, keyrings, guests } = change(RoomSettings::new(policy));
             RosterEvent {
                 op: RosterOp::Policy.into(),
                 policy: Some(policy),
@@ -426,67 +436,6 @@ impl<P: Platform> Client<P> {
         }
         Ok(())
     }
-
-    /// Signs a change of the room on top of its roster's head, and again if another change came first.
-    async fn append(
-        &self,
-        key: RoomKey,
-        change: impl Fn(&v1::Room) -> RosterEvent,
-    ) -> Result<v1::AppendRosterResponse, Error> {
-        let mut resigns = 0;
-        loop {
-            let room = self.room(key.clone()).await?;
-            let event = RosterEvent {
-                room_id: room.room_id.clone(),
-                height: room.roster_height + 1,
-                previous_hash: room.roster_hash.clone(),
-                ..change(&room)
-            };
-            let height = event.height;
-            let (event, actor) = self.sign_event(event).await?;
-            let hash = event.payload_hash();
-            let request = v1::AppendRosterRequest { event: Some(event), actor: Some(actor) };
-            match self.core.append_roster(&self.core.target(Target::Any), request).await {
-                Err(error) if error.code == ErrorCode::SequenceMismatch && resigns < RESIGNS_MAX => {
-                    // A lost answer may have been a success: then the event at this height is ours.
-                    if let Some(done) = self.find_appended(&room, height, &hash).await? {
-                        return Ok(done);
-                    }
-                    resigns += 1;
-                }
-                answer => return answer,
-            }
-        }
-    }
-
-    async fn find_appended(
-        &self,
-        room: &v1::Room,
-        height: u64,
-        hash: &[u8; 32],
-    ) -> Result<Option<v1::AppendRosterResponse>, Error> {
-        let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("get room: {error}"));
-        let id = RoomId::from_bytes(&room.room_id).map_err(invalid)?;
-        let entries = self.roster(id, height).await?;
-        let ours = |entry: &&v1::RosterEntry| entry.event.as_ref().is_some_and(|event| event.payload_hash() == *hash);
-        let Some(entry) = entries.iter().find(ours) else { return Ok(None) };
-        Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(id).await?) }))
-    }
-
-    pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
-        let version = self.own_list_version().await?;
-        let (identity, cluster) = (self.identity(), self.cluster_id());
-        let prove = || (identity.device_id(), identity.actor_proof(cluster));
-        let (device, proof) = self.core.proof.get_or_init(prove);
-        let event = RosterEvent {
-            actor_user: identity.handle.as_str().into(),
-            actor_device: device.to_bytes(),
-            actor_list_version: version,
-            created_ms: self.core.cluster_ms(),
-            ..event
-        };
-        Ok((Signed::sign(cluster, &event, &[&identity.device_key]), proof.clone()))
-    }
 }
 
 /// Creates a room id that begins with the time, as a UUIDv7 does (RFC 9562, section 5.7): nodes order rows by room,
@@ -499,6 +448,10 @@ fn mint(now_ms: u64, mut random: [u8; 16]) -> RoomId {
 /// Returns whether the caller can only write to an encrypted room, as nodes say.
 pub(crate) fn is_guest_in(room: &v1::Room) -> bool {
     room.guests && room.own_role() == RoomRole::Unspecified
+}
+
+fn close(_: RoomPolicy) -> RosterEvent {
+    RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() }
 }
 
 fn about(user: &Handle) -> RosterEvent {

@@ -35,7 +35,7 @@ pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output)
     confirm_loss(global, out, &consequence, subject.as_str())?;
     // By its id: another room may have got the subject meanwhile.
     let id = id_of(&room, &step)?;
-    client.remove_room(id).await.during(step)?;
+    client.remove_room_with_id(subject, id).await.during(step)?;
     let value = || json!({ "id": id.to_string(), "subject": subject.as_str() });
     out.either("room_removed", value, || format!("{subject}\tremoved"))?;
     let done = format!("room {subject} is removed and cannot be read");

@@ -46,7 +46,10 @@ pub async fn run(PinnedCall { call, pinned }: PinnedCall, body: Bytes, context: 
         }
         Call::RemoveRoom { room } => {
             match pinned {
-                Some(id) => bus?.client().remove_room(id).await?,
+                Some(id) => {
+                    let subject = room.parse().map_err(|why| invalid(format!("room {room:?}: {why}")))?;
+                    bus?.client().remove_room_with_id(&subject, id).await?
+                }
                 None => bus?.remove_room(&room).await?,
             }
             json!({})

@@ -103,6 +103,7 @@ impl<P: Platform> Sealer<P> {
             let message = format!("you are not an admin of room {subject}, so you cannot invite to it");
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
+        let room = Room { policy: Some(self.client.verify_chain(&room, Some(subject)).await?.policy), ..room };
         if !new_clients_only {
             self.check_no_older_clients(subject, &room).await?;
         }

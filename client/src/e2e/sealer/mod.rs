@@ -31,6 +31,7 @@ mod giving;
 mod history;
 mod invitations;
 mod lane;
+mod own_changes;
 mod people;
 mod pins;
 mod publishing;

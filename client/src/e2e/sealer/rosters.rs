@@ -315,6 +315,31 @@ impl Seen {
     }
 }
 
+/// Saves the hashes of a room that this device has created, unless another of its programs has read the room already.
+pub(super) fn save_created<P: Platform>(
+    records: &mut Records<'_, P>,
+    room: RoomId,
+    roster: &mut Roster,
+    now_ms: u64,
+) -> Result<(), Error> {
+    let seen = Seen::load(records, room)?;
+    if seen.creation.is_some() {
+        return seen.check_creation(room, roster);
+    }
+    seen.after(roster, seen.trail.clone(), now_ms).replace(records, room, &seen).map(drop)
+}
+
+/// Adds the memberships that have ended in a roster to those in the store.
+pub(super) fn save_ended<P: Platform>(
+    records: &mut Records<'_, P>,
+    room: RoomId,
+    roster: &mut Roster,
+) -> Result<(), Error> {
+    let ended = roster.note_ended(&Seen::load(records, room)?.ended);
+    records.put(&ended_place(room), &ended);
+    Ok(())
+}
+
 /// Removes the hashes of a room that was removed. Its ended memberships stay, because a restore may bring the room back.
 pub(super) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_place(room));

@@ -301,7 +301,7 @@ impl v1::room_service_server::RoomService for Server {
         self.admit(request.metadata())?;
         let state = self.cluster.lock();
         Ok(Response::new(v1::ReadRosterResponse {
-            entries: state.rooms[&super::ROOM].roster.clone(),
+            entries: state.rooms[&super::ROOM].roster[request.get_ref().from_height as usize..].to_vec(),
             ..Default::default()
         }))
     }
@@ -318,22 +318,9 @@ impl v1::room_service_server::RoomService for Server {
         let event = request.into_inner().event.unwrap();
         let decoded: v1::RosterEvent = event.decode_unverified().unwrap();
         let id = RoomId::from_bytes(&decoded.room_id).unwrap();
-        let answer = {
-            let mut state = self.cluster.lock();
-            let room = state.rooms.get_mut(&id).unwrap();
-            if decoded.height != room.room.roster_height + 1 || decoded.previous_hash != room.room.roster_hash {
-                return Err(status(ErrorCode::SequenceMismatch, 0));
-            }
-            room.room.roster_height += 1;
-            room.room.roster_hash = Bytes::copy_from_slice(&event.payload_hash());
-            room.room.policy = decoded.policy.or(room.room.policy);
-            let sequence = room.timeline.len() as u64;
-            room.roster.push(v1::RosterEntry { event: Some(event), actor: None, sequence });
-            let entry = Some(v1::delivery::Entry::Roster(v1::RosterEntry::default()));
-            room.timeline.push(v1::Delivery { sequence, time_ms: 0, entry });
-            v1::AppendRosterResponse { sequence, room: Some(state.room(id)) }
-        };
         let mut state = self.cluster.lock();
+        let sequence = state.append_roster(id, event).ok_or_else(|| status(ErrorCode::SequenceMismatch, 0))?;
+        let answer = v1::AppendRosterResponse { sequence, room: Some(state.room(id)) };
         if state.lose_append_answers > 0 {
             state.lose_append_answers -= 1;
             return broken();

@@ -8,7 +8,7 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::publish_outcome::Outcome;
 use unibus_client::proto::v1::{
     Accepted, Delivery, Failure, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, Room,
-    RoomRole, RosterEntry, Signed, Stored, StoredMessage, delivery,
+    RoomPolicy, RoomRole, RosterEntry, RosterEvent, Signed, Stored, StoredMessage, delivery,
 };
 
 /// The fault of one publish request.
@@ -147,17 +147,51 @@ impl State {
     }
 
     pub fn add_room(&mut self, id: RoomId, subject: &str) {
+        let policy = Some(RoomPolicy::default());
+        let event = RosterEvent { room_id: id.to_bytes(), subject: subject.into(), policy, ..RosterEvent::default() };
+        let event = Signed::sign(super::CLUSTER, &event, &[&super::alice().device_key]);
         let room = Room {
             room_id: id.to_bytes(),
             subject: subject.into(),
             shard: 1,
-            roster_hash: Bytes::from_static(&[1; 32]),
+            roster_hash: Bytes::copy_from_slice(&event.payload_hash()),
             ..Room::default()
         };
         let creation =
             Delivery { sequence: 0, time_ms: 0, entry: Some(delivery::Entry::Roster(RosterEntry::default())) };
-        let state = RoomState { room, timeline: vec![creation], producers: BTreeMap::new(), roster: Vec::new() };
+        let roster = vec![RosterEntry { event: Some(event), actor: None, sequence: 0 }];
+        let state = RoomState { room, timeline: vec![creation], producers: BTreeMap::new(), roster };
         self.rooms.insert(id, state);
+    }
+
+    /// Appends an event to a room's roster, and returns its sequence; `None` if the event does not follow the newest.
+    pub fn append_roster(&mut self, id: RoomId, event: Signed) -> Option<u64> {
+        let decoded: RosterEvent = event.decode_unverified().unwrap();
+        let room = self.rooms.get_mut(&id).unwrap();
+        if decoded.height != room.room.roster_height + 1 || decoded.previous_hash != room.room.roster_hash {
+            return None;
+        }
+        room.room.roster_height += 1;
+        room.room.roster_hash = Bytes::copy_from_slice(&event.payload_hash());
+        room.room.policy = decoded.policy.or(room.room.policy);
+        let sequence = room.timeline.len() as u64;
+        room.roster.push(RosterEntry { event: Some(event), actor: None, sequence });
+        let entry = Some(delivery::Entry::Roster(RosterEntry::default()));
+        room.timeline.push(Delivery { sequence, time_ms: 0, entry });
+        Some(sequence)
+    }
+
+    /// Changes a room's policy as if another client had done so.
+    pub fn set_policy(&mut self, id: RoomId, policy: RoomPolicy) {
+        let room = self.room(id);
+        let event = RosterEvent {
+            room_id: room.room_id,
+            height: room.roster_height + 1,
+            previous_hash: room.roster_hash,
+            policy: Some(policy),
+            ..RosterEvent::default()
+        };
+        self.append_roster(id, Signed::sign(super::CLUSTER, &event, &[&super::alice().device_key])).unwrap();
     }
 
     /// Stores messages as if another client had published them.

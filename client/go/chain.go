@@ -1,0 +1,59 @@
+package unibus
+
+import (
+	"context"
+
+	"unibus/internal/fault"
+	"unibus/internal/names"
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// chain is the end of a roster whose hashes lead back to the creation of a room with the expected subject.
+type chain struct {
+	nextHeight uint64
+	head       signed.Hash
+}
+
+// verifyHead fails unless the newest event that a node names belongs to a room with this subject. A signature on top
+// of that event then fits no other room, even if the node has called the room plaintext.
+func (r *Room) verifyHead(ctx context.Context, current *v1.Room) error {
+	// A restore may have lost the end of the known chain.
+	for _, start := range []*chain{r.chain.Load(), {}} {
+		if start == nil {
+			continue
+		}
+		end, err := r.followChain(ctx, *start, current.GetRosterHeight())
+		if err != nil {
+			return err
+		}
+		if end.nextHeight > current.GetRosterHeight() && end.head == signed.HashOf(current.GetRosterHash()) {
+			r.chain.Store(&end)
+			return nil
+		}
+	}
+	const problem = "change room %s: a node shows a roster that does not belong to this subject, so nothing was signed"
+	return fault.Advise(fault.New(fault.Corrupt, problem, r.Subject()), "use another node, and tell the cluster's admins")
+}
+
+// followChain continues a chain up to a height, or as far as the events follow each other.
+func (r *Room) followChain(ctx context.Context, c chain, height uint64) (chain, error) {
+	var entries []*v1.RosterEntry
+	for ; c.nextHeight <= height; entries = entries[1:] {
+		if len(entries) == 0 {
+			request := &v1.ReadRosterRequest{Room: names.ByID(r.id), FromHeight: c.nextHeight}
+			page, err := v1.NewRoomServiceClient(r.bus.conn).ReadRoster(ctx, request)
+			if entries = page.GetEntries(); len(entries) == 0 {
+				return c, err
+			}
+		}
+
+		var event v1.RosterEvent
+		isNext := signed.Peek(entries[0].GetEvent(), &event) == nil && event.Height == c.nextHeight
+		if !isNext || signed.HashOf(event.PreviousHash) != c.head || event.Height == 0 && event.Subject != r.Subject() {
+			break
+		}
+		c = chain{nextHeight: c.nextHeight + 1, head: signed.Sum(entries[0].GetEvent().GetPayload())}
+	}
+	return c, nil
+}

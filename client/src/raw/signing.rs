@@ -1,0 +1,213 @@
+//! Signs changes of rooms, without believing a node's description of the room.
+//!
+//! An event names its room by id, and the previous event by hash. The client follows those hashes back to the room's
+//! creation, and takes the subject and the policy from that [`Chain`]. If a node invents a chain, it gets a signature
+//! that fits no real room. An outdated chain, or another room with the same subject, is left to the device's [`Pins`].
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::room_service_client::RoomServiceClient;
+use unibus_proto::v1::{self, RoomPolicy, RosterEntry, RosterEvent, Signed};
+
+use super::rooms::{RESIGNS_MAX, RoomKey};
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode};
+
+unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
+
+/// A room as the hash chain of its roster describes it.
+#[derive(Clone)]
+pub(crate) struct Chain {
+    pub room: RoomId,
+    pub subject: Subject,
+    pub policy: RoomPolicy,
+    /// Height of the newest event.
+    pub height: u64,
+    /// SHA-256 of the newest event.
+    pub head: Bytes,
+}
+
+impl Chain {
+    /// The chain after one more event of `room`; `None` if the event does not follow `before`.
+    fn after(before: Option<Self>, room: RoomId, signed: &Signed) -> Option<Self> {
+        let event = signed.decode_unverified::<RosterEvent>().ok().filter(|event| event.room_id == room.0[..])?;
+        let head = Bytes::copy_from_slice(&signed.payload_hash());
+        let height = event.height;
+        match before {
+            None if height == 0 => {
+                Some(Self { room, subject: event.subject.parse().ok()?, policy: event.policy?, height, head })
+            }
+            Some(before) if height == before.height + 1 && event.previous_hash == before.head => {
+                Some(Self { policy: event.policy.unwrap_or(before.policy), height, head, ..before })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Remembers an event once the nodes have stored it.
+pub(crate) type Recorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
+
+/// A device's memory of rooms: its key store and its trust file.
+pub(crate) trait Pins: Send + Sync {
+    /// Refuses to sign `event` on top of `chain` if that contradicts what the device has seen. Returns `None` if the
+    /// roster has newer events.
+    fn approve<'a>(
+        &'a self,
+        chain: &'a Chain,
+        event: &RosterEvent,
+    ) -> BoxFuture<'a, Result<Option<Recorder<'a>>, Error>>;
+
+    /// Remembers an encrypted or signed room that the device has created, in this `history` of the cluster.
+    fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>>;
+}
+
+impl<P: Platform> Client<P> {
+    /// Verifies a node's description of a room, which must have `subject` if one is given.
+    pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<Chain, Error> {
+        let id = RoomId::from_bytes(&room.room_id)
+            .map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))?;
+        let known = self.last_chain.lock().clone().filter(|chain| chain.room == id);
+        let mut chain = None;
+        if known.is_some() {
+            chain = self.follow_chain(known, id, room).await?;
+        }
+        // A restore may have lost the end of the known chain.
+        if chain.is_none() {
+            chain = self.follow_chain(None, id, room).await?;
+        }
+
+        let chain = chain.ok_or_else(|| {
+            lie(format!("the roster of room {id} does not lead to the change that the node calls its newest"))
+        })?;
+        if let Some(subject) = subject.filter(|subject| **subject != chain.subject) {
+            return Err(lie(format!(
+                "a node reports room {id} for {subject}, but that room was created as {}",
+                chain.subject
+            )));
+        }
+        Ok(chain)
+    }
+
+    /// Continues a chain to the head that a node has named; `None` if the roster does not lead there.
+    async fn follow_chain(
+        &self,
+        mut chain: Option<Chain>,
+        id: RoomId,
+        room: &v1::Room,
+    ) -> Result<Option<Chain>, Error> {
+        let mut page = Vec::new().into_iter();
+        loop {
+            let next_height = chain.as_ref().map_or(0, |chain| chain.height + 1);
+            if next_height > room.roster_height {
+                return Ok(chain.filter(|chain| chain.head == room.roster_hash));
+            }
+            if page.as_slice().is_empty() {
+                page = self.roster(id, next_height).await?.into_iter();
+            }
+            chain = page.next().and_then(|entry: RosterEntry| Chain::after(chain, id, &entry.event?));
+            if chain.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Signs a change on top of a room's roster, and again if another change came first. `change` gets the room's
+    /// verified policy.
+    pub(super) async fn append(
+        &self,
+        key: RoomKey,
+        change: impl Fn(RoomPolicy) -> RosterEvent,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let subject = match &key {
+            RoomKey::Subject(subject) => Some(subject),
+            RoomKey::Id(_) => None,
+        };
+        self.append_to(&key, subject, change).await
+    }
+
+    /// Like [`append`](Self::append), for a room that must have `subject` if one is given.
+    pub(super) async fn append_to(
+        &self,
+        key: &RoomKey,
+        subject: Option<&Subject>,
+        change: impl Fn(RoomPolicy) -> RosterEvent,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        for _ in 0..=RESIGNS_MAX {
+            let mut room = self.room(key.clone()).await?;
+            if let RoomKey::Id(id) = key {
+                room.room_id = id.to_bytes();
+            }
+            let chain = Box::pin(self.verify_chain(&room, subject)).await?;
+            let event = RosterEvent {
+                room_id: room.room_id,
+                height: chain.height + 1,
+                previous_hash: chain.head.clone(),
+                ..change(chain.policy)
+            };
+            if let Some(answer) = Box::pin(self.try_append(&chain, event)).await? {
+                return Ok(answer);
+            }
+        }
+        let message = format!("other changes of the room came first {RESIGNS_MAX} times in a row; try again");
+        Err(Error::new(ErrorCode::SequenceMismatch, message))
+    }
+
+    /// Signs and sends the next event of a chain; `None` if another change came first.
+    async fn try_append(&self, chain: &Chain, event: RosterEvent) -> Result<Option<v1::AppendRosterResponse>, Error> {
+        let mut recorder = None;
+        if let Some(pins) = &self.pins {
+            let Some(approved) = pins.approve(chain, &event).await? else { return Ok(None) };
+            recorder = Some(approved);
+        }
+
+        let (event, actor) = self.sign_event(event).await?;
+        let request = v1::AppendRosterRequest { event: Some(event.clone()), actor: Some(actor.clone()) };
+        let answer = match self.core.append_roster(&self.core.target(Target::Any), request).await {
+            // A lost answer may have been a success: then the event at this height is ours.
+            Err(error) if error.code == ErrorCode::SequenceMismatch => self.find_appended(chain, &event).await?,
+            answer => Some(answer?),
+        };
+        let Some(answer) = answer else { return Ok(None) };
+
+        *self.last_chain.lock() = Chain::after(Some(chain.clone()), chain.room, &event);
+        if let Some(record) = recorder {
+            record(RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence }).await?;
+        }
+        Ok(Some(answer))
+    }
+
+    async fn find_appended(&self, chain: &Chain, event: &Signed) -> Result<Option<v1::AppendRosterResponse>, Error> {
+        let entries = self.roster(chain.room, chain.height + 1).await?;
+        let is_ours = |entry: &&RosterEntry| entry.event.as_ref().is_some_and(|found| found.payload == event.payload);
+        let Some(entry) = entries.iter().find(is_ours) else { return Ok(None) };
+        Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(chain.room).await?) }))
+    }
+
+    pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
+        let version = self.own_list_version().await?;
+        let (identity, cluster) = (self.identity(), self.cluster_id());
+        let prove = || (identity.device_id(), identity.actor_proof(cluster));
+        let (device, proof) = self.core.proof.get_or_init(prove);
+        let event = RosterEvent {
+            actor_user: identity.handle.as_str().into(),
+            actor_device: device.to_bytes(),
+            actor_list_version: version,
+            created_ms: self.core.cluster_ms(),
+            ..event
+        };
+        Ok((Signed::sign(cluster, &event, &[&identity.device_key]), proof.clone()))
+    }
+}
+
+fn lie(what: String) -> Error {
+    let message = format!(
+        "{what}. This means that a node lies (it is faulty or compromised), so nothing was signed; use another node, and \
+         tell the cluster's admins"
+    );
+    Error::new(ErrorCode::Corrupt, message)
+}
