@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::embedded::Embedded;
 use crate::exit::{Failure, Result};
+use crate::redact::without_own_credentials;
 
 /// Widths to which columns with several words are cut before other columns are left out, and at last.
 const PROSE: [u16; 2] = [24, 12];
@@ -99,7 +100,8 @@ impl Output {
         if failure.silent {
             return;
         }
-        self.talk(if self.json { failure.to_json().to_string() } else { failure.to_text() });
+        let text = if self.json { failure.to_json().to_string() } else { failure.to_text() };
+        self.talk(without_own_credentials(text));
     }
 }
 

@@ -255,11 +255,7 @@ pub fn chosen_profile(text: &str) -> Result<String, String> {
 
 /// Parses the name of a profile, which becomes a file name.
 pub fn profile_name(text: &str) -> Result<String, String> {
-    if Profiles::is_name(text) {
-        Ok(text.into())
-    } else {
-        Err(format!("found {text:?}, expected 1 to 64 characters from A-Z a-z 0-9 . _ -, not starting with a dot"))
-    }
+    Profiles::check_name(text).map(|()| text.into())
 }
 
 fn split_after(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use regex_lite::{Captures, Regex};
+use unibus_proto::files::{InvitationToken, holds_secret};
 
 /// The mark in place of a secret.
 const REMOVED: &str = "[removed]";
@@ -39,6 +40,26 @@ pub fn redact(text: &str) -> String {
     let text = OPAQUE.replace_all(&text, |found: &Captures<'_>| without_keys(&found[0]));
     let text = GROUPS.replace_all(&text, |found: &Captures<'_>| without_keys(&found[0]));
     text.into_owned()
+}
+
+/// Returns whether a text holds a bundle, an identity, an invitation or a private key.
+pub fn is_credential(text: &str) -> bool {
+    holds_secret(text) || text.contains(InvitationToken::PREFIX) || text.contains("PRIVATE KEY-----")
+}
+
+/// The text without the credentials that this process was given, perhaps in place of a name or a path.
+pub fn without_own_credentials(mut text: String) -> String {
+    let given = std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
+    for given in given.filter_map(|given| given.into_string().ok()).filter(|given| is_credential(given)) {
+        let value = given.split_once('=').map(|(_, value)| value).filter(|value| is_credential(value));
+        let secret = value.unwrap_or(&given).trim();
+        // An error may quote it, and JSON quotes the error.
+        let escape = |text: &String| Some(text.escape_debug().to_string());
+        for form in std::iter::successors(Some(secret.to_owned()), escape).take(3) {
+            text = text.replace(&form, REMOVED);
+        }
+    }
+    text
 }
 
 /// Words and paths are of one case and have few digits; keys are neither.

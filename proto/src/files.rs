@@ -31,11 +31,17 @@ const PROFILE_FORMAT: &str = "unibus.profile.v1";
 /// Largest file; anything larger is not one of these files.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// A path for an error. A program may have passed the content of a secret file in place of its path.
+fn shown(path: &Path) -> String {
+    let path = path.display().to_string();
+    if holds_secret(&path) { "found credentials, expected the path of a file".into() } else { path }
+}
+
 /// The reason why a file is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// It cannot be read or written.
-    #[error("{path}: {error}")]
+    #[error("{}: {error}", shown(path))]
     Io {
         /// The file.
         path: PathBuf,

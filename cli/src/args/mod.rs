@@ -29,6 +29,7 @@ mod org;
 mod people;
 mod policy;
 mod publish;
+mod quoting;
 mod request;
 mod room;
 mod schedule;
@@ -96,9 +97,6 @@ use crate::exit::EXIT_CODES;
 use crate::follow::Followed;
 use crate::parse;
 
-/// Characters of a wrong value that an error repeats.
-const SHOWN_MAX: usize = 60;
-
 /// The version and the commit.
 static VERSION: LazyLock<String> = LazyLock::new(|| unibus_proto::version::with_commit(unibus_commit::commit!()));
 
@@ -134,7 +132,8 @@ pub struct Global {
     /// Without --profile, the first of these that exists is used: the profile named by $UNIBUS_PROFILE, credentials in
     /// the environment (see `service new`), the profile chosen with `profile use`, or the profile named `dev`.
     /// Otherwise, if you have only one profile, that profile is used.
-    #[arg(long, global = true, value_name = "NAME", env = "UNIBUS_PROFILE", value_parser = parse::chosen_profile)]
+    #[arg(long, global = true, value_name = "NAME", value_parser = parse::chosen_profile)]
+    #[arg(env = "UNIBUS_PROFILE", hide_env_values = true)]
     pub profile: Option<String>,
 
     /// Use only this node: its name (n1) or its host:port
@@ -561,6 +560,8 @@ impl Cli {
             Err(refused) => refused,
         };
         let options = args.iter().take_while(|arg| *arg != END_OF_OPTIONS).filter_map(|arg| arg.to_str());
+        // Only the name is quoted, because a value may be a secret.
+        let options = options.filter_map(|arg| arg.split(['=', ' ', '\n']).next());
         if let Some((found, meant)) = options.filter_map(|arg| Some((arg, text::option(arg)?))).next()
             && refused.use_stderr()
         {
@@ -581,7 +582,7 @@ impl Cli {
     }
 
     fn parse(args: &[OsString]) -> Result<Self, clap::Error> {
-        let matches = command().try_get_matches_from(args).map_err(shorten)?;
+        let matches = command().try_get_matches_from(args).map_err(quoting::discreet)?;
         let mut cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command()))?;
         if cli.global.profile.as_deref() == Some("") {
             let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--profile" || arg == "--profile=");
@@ -621,17 +622,6 @@ fn message_last(args: &[OsString]) -> Option<Vec<OsString>> {
     }
     let others = args.iter().filter(|arg| !is_message(arg)).cloned();
     Some(others.chain([END_OF_OPTIONS.into(), message.clone()]).collect())
-}
-
-/// Shortens a wrong value in an error: it may be of any length, and its beginning identifies it.
-fn shorten(mut error: clap::Error) -> clap::Error {
-    if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue)
-        && value.chars().count() > SHOWN_MAX
-    {
-        let short: String = value.chars().take(SHOWN_MAX).chain("...".chars()).collect();
-        error.insert(ContextKind::InvalidValue, ContextValue::String(short));
-    }
-    error
 }
 
 #[cfg(test)]

@@ -189,7 +189,10 @@ impl Environment {
     /// those for a trust file unless it belongs to an identity in the variables.
     pub fn load_profile(&self, name: &str) -> Result<Credentials, CredentialsError> {
         let source = format!("profile {name:?}");
-        self.read_profile(name, &source).map_err(|error| error.within(&source))
+        self.read_profile(name, &source).map_err(|error| match Profiles::check_name(name) {
+            Ok(()) => error.within(&source),
+            Err(why) => CredentialsError::new(format!("profile: {why}"), "`unibusctl profile list` shows the names"),
+        })
     }
 
     fn read_profile(&self, name: &str, source: &str) -> Result<Credentials, CredentialsError> {
@@ -233,7 +236,9 @@ impl Environment {
             Err(error) => error.to_string(),
         };
         let remedy = format!("set {PASSPHRASE_FILE} to a private file that contains the passphrase");
-        Err(CredentialsError::new(format!("passphrase file {}: {why}", path.display()), remedy).about_identity(true))
+        // A value that names no file may be the passphrase itself.
+        let file = if path.exists() { path.display().to_string() } else { format!("in {PASSPHRASE_FILE}") };
+        Err(CredentialsError::new(format!("passphrase file {file}: {why}"), remedy).about_identity(true))
     }
 
     /// The value of a variable, unless it is empty.

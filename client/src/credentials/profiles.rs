@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::profile_path;
+use unibus_proto::files::{holds_secret, profile_path};
 use unibus_proto::input::text;
 
 /// The profile that `unibus-node dev` creates.
@@ -53,6 +53,19 @@ impl Profiles {
     pub fn is_name(text: &str) -> bool {
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '_' | '-' | '.');
         (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.starts_with('.') && text.chars().all(is_allowed)
+    }
+
+    /// Like [`is_name`](Self::is_name), with a reason that does not quote the text, which may be a misplaced secret.
+    pub fn check_name(text: &str) -> Result<(), String> {
+        if Self::is_name(text) {
+            return Ok(());
+        }
+        if holds_secret(text) {
+            return Err(
+                "found credentials, expected the name of a profile; a bundle belongs in UNIBUS_CREDENTIALS".into()
+            );
+        }
+        Err(format!("expected 1 to {NAME_BYTES_MAX} characters from A-Z a-z 0-9 . _ -, not starting with a dot"))
     }
 
     /// The names of all profiles, sorted.
