@@ -19,7 +19,6 @@ import (
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
-	"unibus/internal/publish"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -91,8 +90,12 @@ func rewind(content io.Reader, count counter) bool {
 // After an error, content that is an [io.Seeker] is back where it was. If the call has taken bytes from any other
 // reader, the error says so and has [RetryNever], because the rest would be stored as a truncated file.
 func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, options ...PublishOption) (File, error) {
+	size, err := remainingBytes(content)
+	if err != nil {
+		return File{}, localError("find the size of the content", err)
+	}
 	var taken counter
-	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), options)
+	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), size, options)
 	if err != nil && taken > 0 && !rewind(content, taken) {
 		const problem = "the source is consumed, so repeating the call with it would store a truncated file"
 		return File{}, unrepeatable(err, problem, "open the source again, and pass the new one")
@@ -100,7 +103,10 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	return file, err
 }
 
-func (r *Room) putFile(ctx context.Context, name string, content io.Reader, options []PublishOption) (File, error) {
+// putFile stores content of a size in bytes, which is 0 if it is unknown.
+func (r *Room) putFile(
+	ctx context.Context, name string, content io.Reader, size uint64, options []PublishOption,
+) (File, error) {
 	options = append(slices.Clip(options), WithHeader(typeHeader, fileType))
 	if err := r.check(nil, apply(publishOptions{}, options)); err != nil {
 		return File{}, err
@@ -118,7 +124,7 @@ func (r *Room) putFile(ctx context.Context, name string, content io.Reader, opti
 	if err != nil {
 		return File{}, err
 	}
-	if err := r.putParts(ctx, blob, bufio.NewReader(content)); err != nil {
+	if err := r.putParts(ctx, blob, bufio.NewReader(content), size); err != nil {
 		return File{}, err
 	}
 	if err := r.checkUnrestored(ctx, blob, history); err != nil {
@@ -180,19 +186,34 @@ func checkKept(blob *v1.Blob, floor uint64) error {
 	if blob.Parts[0].FirstSequence >= floor {
 		return nil
 	}
+	// The parts are stored, and may have pushed out older messages.
+	return fault.Uncertain(notKept(blob))
+}
+
+func notKept(blob *v1.Blob) error {
 	const problem = "put %.80q: the room's retention cannot keep all its parts and its message, so nobody can fetch it"
 	err := fault.New(fault.QuotaExceeded, problem, blob.Name)
 	return fault.Advise(err, "raise the room's limit with `unibusctl room update`")
 }
 
-func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader) error {
+func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader, expected uint64) error {
+	current, err := r.bus.lookUp(ctx, names.ByID(r.id))
+	if err != nil {
+		return err
+	}
+	parts := upload{room: r, policy: current.GetPolicy(), blob: blob}
+	defer parts.close()
+	if !parts.fits(expected) {
+		return notKept(blob)
+	}
+	parts.isHolding = expected == 0 && !parts.fits(spoolBytesMax)
+
 	cipher, err := chacha20poly1305.NewX(blob.Key)
 	if err != nil {
 		return err
 	}
 	sum := sha256.New()
 	var buffer bytes.Buffer
-	var inFlight []*Pending
 
 	for number, isLast := uint32(0), false; !isLast; number++ {
 		buffer.Reset()
@@ -207,18 +228,8 @@ func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reade
 		sealed := cipher.Seal(nil, partNonce(blob, number, isLast), buffer.Bytes(), nil)
 		sum.Write(sealed)
 		blob.Size += uint64(size)
-		pending, err := r.enqueue(ctx, &publish.Message{Body: sealed, IsPart: true})
-		if err != nil {
+		if err := parts.add(ctx, sealed, isLast); err != nil {
 			return err
-		}
-
-		for inFlight = append(inFlight, pending); len(inFlight) > partsInFlight || isLast && len(inFlight) > 0; {
-			ack, err := inFlight[0].Wait(ctx)
-			if err != nil {
-				return err
-			}
-			inFlight = inFlight[1:]
-			addPart(blob, ack.Sequence)
 		}
 	}
 	blob.Hash = sum.Sum(nil)

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::HttpBody;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use http_body_util::BodyExt;
@@ -43,6 +44,7 @@ pub async fn put(
     let (publisher, _) = found.writer(None).await?;
     let mut writer = found.bus.begin_file(&publisher, &name).await.during(&step)?;
     let mut body = request.into_body();
+    body.size_hint().exact().map_or(Ok(()), |size| writer.expect_size(size)).during(&step)?;
     let mut size = 0;
     loop {
         let late = |_| {

@@ -317,6 +317,7 @@ async fn store(gate: &Gate, delivery: Delivery) -> Result<Option<Ack>, Failure> 
         check_fits(body.len() as u64, retention.unwrap_or_default()).map_err(|failure| failure.during(&step))?;
         let (publisher, _) = room.writer(None).await?;
         let mut writer = room.bus.begin_file(&publisher, name).await.during(&step)?;
+        writer.expect_size(body.len() as u64).during(&step)?;
         writer.write(body).await.during(&step)?;
         writer.into_message().await.during(&step)?
     } else {

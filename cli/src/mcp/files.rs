@@ -68,6 +68,7 @@ impl Folder {
         let mut file = tokio::fs::File::open(&path).await.map_err(failed)?;
         let publisher = publisher_on(bus, room, |publisher| publisher).await?;
         let mut writer = bus.begin_file(&publisher, name).await.during(&step)?;
+        writer.expect_size(metadata.len()).during(&step)?;
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let read = file.read(&mut buffer).await.map_err(failed)?;

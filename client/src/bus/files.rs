@@ -193,6 +193,22 @@ impl Unibus {
 }
 
 impl FileWriter<'_> {
+    /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
+    /// cannot keep the file.
+    ///
+    /// Without this call, a file for a room that keeps up to 4 GiB is sent only once it is complete, so that a refused
+    /// file pushes out no messages. Meanwhile, all beyond 8 MiB waits in an encrypted temporary file.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// writer.expect_size(std::fs::metadata("report.pdf")?.len())?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn expect_size(&mut self, size: u64) -> Result<(), Error> {
+        self.parts.expect_size(size)
+    }
+
     /// Appends bytes to the file, and waits while too many are in flight.
     ///
     /// Not cancel safe: drop the writer after a cancelled call.
@@ -292,7 +308,8 @@ fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
          raise the limit with `unibusctl room update`",
         blob.name
     );
-    Err(Error::new(ErrorCode::QuotaExceeded, message))
+    // The parts are stored, and may have pushed out older messages.
+    Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::QuotaExceeded, message) })
 }
 
 impl FileReader {

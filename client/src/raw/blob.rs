@@ -1,7 +1,9 @@
 //! Blobs: files of any size in a room. Each is sealed part by part with a key of its own, which only readers of the
 //! message that names the blob get.
 
+mod capacity;
 mod download;
+mod spool;
 
 use std::collections::VecDeque;
 
@@ -10,14 +12,16 @@ use chacha20poly1305::aead::{Aead, KeyInit};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use prost::Message as _;
 use ring::digest;
+use unibus_proto::code::Outcome;
 use unibus_proto::limits::FILE_PART_BYTES;
-use unibus_proto::v1::{Blob, Header, PartRun};
+use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 
 use crate::raw::publish::Receipt;
 use crate::raw::rooms::RoomKey;
 use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
+use spool::Spool;
 
 /// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
 const UNSETTLED_MAX: usize = 32;
@@ -67,7 +71,7 @@ fn altered(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
 }
 
-/// Writes a blob into a room.
+/// Writes a blob into a room. It fails with `QUOTA_EXCEEDED` if the room's retention cannot keep the blob.
 pub struct BlobWriter {
     publisher: Publisher,
     cipher: Parts,
@@ -76,6 +80,9 @@ pub struct BlobWriter {
     /// differently.
     held: BytesMut,
     waiting: VecDeque<Receipt>,
+    policy: RoomPolicy,
+    /// The parts so far, while the blob may still turn out too large for the room.
+    spool: Option<Spool>,
 }
 
 impl<P: Platform> Client<P> {
@@ -91,7 +98,9 @@ impl<P: Platform> Client<P> {
         let publisher = self.publisher(room).open().await?;
         let held = BytesMut::with_capacity(2 * FILE_PART_BYTES);
         let waiting = VecDeque::new();
-        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting })
+        let policy = publisher.room().policy.unwrap_or_default();
+        let spool = (!capacity::fits(policy, name, spool::BYTES_MAX)).then(Spool::default);
+        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting, policy, spool })
     }
 
     /// Begins to read a blob of a room, as a message of that room describes it.
@@ -114,9 +123,36 @@ impl<P: Platform> Client<P> {
 }
 
 impl BlobWriter {
+    /// See [`FileWriter::expect_size`](crate::FileWriter::expect_size).
+    pub(crate) fn expect_size(&mut self, size: u64) -> Result<(), Error> {
+        self.check_fits(size)?;
+        if self.blob.size == 0 {
+            self.spool = None;
+        }
+        Ok(())
+    }
+
+    fn check_fits(&self, size: u64) -> Result<(), Error> {
+        if capacity::fits(self.policy, &self.blob.name, size) {
+            return Ok(());
+        }
+        let (effect, outcome) = match self.waiting.is_empty() {
+            true => ("nothing was stored", Outcome::None),
+            false => ("its first parts may have pushed out older messages", Outcome::Unknown),
+        };
+        let message = format!(
+            "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
+             message within {}; {effect}; raise the limit with `unibusctl room update`",
+            self.blob.name,
+            capacity::in_words(self.policy)
+        );
+        Err(Error { outcome, ..Error::new(ErrorCode::QuotaExceeded, message) })
+    }
+
     /// Adds bytes. Waits while too many are on their way.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.blob.size += bytes.len() as u64;
+        self.check_fits(self.blob.size)?;
         self.held.extend_from_slice(bytes);
         while self.held.len() > FILE_PART_BYTES {
             let part = self.held.split_to(FILE_PART_BYTES);
@@ -127,6 +163,23 @@ impl BlobWriter {
 
     async fn store(&mut self, part: &[u8], is_last: bool) -> Result<(), Error> {
         let sealed = self.cipher.seal(part, is_last)?;
+        if let Some(spool) = self.spool.as_mut().filter(|_| !is_last) {
+            match spool.push(&sealed) {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::warn!(%error, "no temporary file, so a file is sent before its size is known"),
+            }
+        }
+
+        if let Some(mut spool) = self.spool.take() {
+            let unread = |why| Error::new(ErrorCode::Internal, format!("blob: read its temporary file: {why}"));
+            while let Some(earlier) = spool.pop().map_err(unread)? {
+                self.send(earlier).await?;
+            }
+        }
+        self.send(sealed).await
+    }
+
+    async fn send(&mut self, sealed: Bytes) -> Result<(), Error> {
         self.waiting.push_back(self.publisher.enqueue_part(sealed).await?);
         while self.waiting.len() > UNSETTLED_MAX {
             self.settle().await?;
@@ -148,6 +201,7 @@ impl BlobWriter {
     /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
     /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
+        self.check_fits(self.blob.size)?;
         let last = self.held.split();
         self.store(&last, true).await?;
         while !self.waiting.is_empty() {

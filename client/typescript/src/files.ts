@@ -1,7 +1,7 @@
 // Uploads and downloads, which hold only a few pieces of a file in memory.
 
 import { randomUUID } from "node:crypto";
-import { createReadStream } from "node:fs";
+import { createReadStream, statSync } from "node:fs";
 import { open, rename, rm, stat } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { Readable } from "node:stream";
@@ -51,6 +51,18 @@ function consumed(cause: UnibusError): UnibusError {
   return new UnibusError(failure, { cause: cause.cause });
 }
 
+/** The size of a source in bytes. Streams, pipes and devices have none. */
+function sizeOf(source: FileSource): number | undefined {
+  if (typeof source !== "string") return isUint8Array(source) ? source.length : undefined;
+  try {
+    const { size } = statSync(source);
+    return size > 0 ? size : undefined;
+  } catch {
+    // Reading the file reports the error.
+    return undefined;
+  }
+}
+
 /** @internal */
 export async function putFile(
   engine: Engine,
@@ -88,7 +100,7 @@ export async function putFile(
   };
   const call = new Call(engine, {
     step: `put ${name} into ${to.room}`,
-    request: { op: "put_file", to, name },
+    request: { op: "put_file", to, name, size: sizeOf(source) },
     happened: "unknown",
     signal: options.signal,
     item: () => void write().catch(fail),

@@ -64,10 +64,12 @@ async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, o
             return Err(Failure::usage(format!("{step}: found a directory, expected a file"))
                 .remedy(format!("tar c {} | unibusctl blob put {subject} - --name {name}.tar", path.display())));
         }
-        (Box::new(file), Some(metadata.len()))
+        // Pipes and devices have no size.
+        (Box::new(file), Some(metadata.len()).filter(|size| *size > 0))
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
     let mut writer = bus.begin_file(&publisher, &name).await.during(&step)?;
+    size.map_or(Ok(()), |size| writer.expect_size(size)).during(&step)?;
     let mut bar = Bar::new(size, out);
     let mut buffer = vec![0; READ_BYTES];
     loop {

@@ -84,7 +84,7 @@ pub async fn run(PinnedCall { call, pinned }: PinnedCall, body: Bytes, context: 
         Call::Serve { to, parallel, timeout_ms } => {
             return handlers::serve(bus?, &to, parallel, Duration::from_millis(timeout_ms), context).await;
         }
-        Call::PutFile { to, name } => return files::put(bus?, &to, &name, context).await,
+        Call::PutFile { to, name, size } => return files::put(bus?, &to, &name, size, context).await,
         Call::GetFile { room, sequence } => return files::get(bus?, &room, sequence, context).await,
     };
     Ok(Frame::of(&value))

@@ -10,10 +10,17 @@ use super::subscribing::Flow;
 use super::{Context, invalid};
 
 /// Stores the pieces that the host writes. Each `ready` asks for the next one.
-pub async fn put(bus: &Unibus, to: &Destination, name: &str, mut context: Context) -> Result<Frame, Error> {
+pub async fn put(
+    bus: &Unibus,
+    to: &Destination,
+    name: &str,
+    size: Option<u64>,
+    mut context: Context,
+) -> Result<Frame, Error> {
     let publisher = bus.publisher(&to.room).await?;
     to.check(publisher.room())?;
     let mut writer = bus.begin_file(&publisher, name).await?;
+    size.map_or(Ok(()), |size| writer.expect_size(size))?;
     loop {
         context.replies.ready();
         match context.inputs.recv().await {

@@ -84,7 +84,7 @@ pub enum Call {
     Work(Work),
     Serve { to: Destination, parallel: usize, timeout_ms: u64 },
     Request { to: Destination, headers: Headers, timeout_ms: u64 },
-    PutFile { to: Destination, name: String },
+    PutFile { to: Destination, name: String, size: Option<u64> },
     GetFile { room: String, sequence: u64 },
 }
 

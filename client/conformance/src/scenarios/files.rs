@@ -89,21 +89,22 @@ pub async fn files_at_limit(sdk: &Sdk<'_>) -> Checked {
     let driver = sdk.connect(sdk.service).await?;
     let path = sdk.dir.join("upload");
 
-    // The message that names a file counts towards both limits.
+    // The message that names a file counts towards both limits. A refused file pushes nothing out.
     let counted = sdk.subject("counted");
     sdk.ctl(&format!("room create {counted} --retain-messages 3")).await?;
-    get(sdk, &driver, &put(sdk, &driver, &counted, 2 * PART).await?).await?;
+    let kept = put(sdk, &driver, &counted, 2 * PART).await?;
     fs::write(&path, noise(3 * PART))?;
     driver
         .refuses(json!({ "op": "put_file", "room": counted, "name": NAME, "path": path }), &["QUOTA_EXCEEDED"])
         .await?;
-    same("messages beside the parts of the refused file", sdk.stored(&counted).await?.len(), 0)?;
+    get(sdk, &driver, &kept).await?;
 
     // Only the long name takes the second file over the limit.
     let sized = sdk.subject("sized");
     sdk.ctl(&format!("room create {sized} --retain-bytes {}", 2 * PART + 4_000)).await?;
-    get(sdk, &driver, &put(sdk, &driver, &sized, 2 * PART).await?).await?;
+    let kept = put(sdk, &driver, &sized, 2 * PART).await?;
     fs::write(&path, noise(2 * PART))?;
     let long = json!({ "op": "put_file", "room": sized, "name": "n".repeat(PART), "path": path });
-    driver.refuses(long, &["QUOTA_EXCEEDED"]).await.map(drop)
+    driver.refuses(long, &["QUOTA_EXCEEDED"]).await?;
+    get(sdk, &driver, &kept).await
 }

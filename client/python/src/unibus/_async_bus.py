@@ -216,7 +216,9 @@ class Room(BaseRoom):
         """
         with (
             _files.reading(source, name) as (content, stored_name),
-            closing(Items(self._connection, encode("put_file", to=self._to, name=stored_name))) as upload,
+            closing(
+                Items(self._connection, encode("put_file", to=self._to, name=stored_name, size=content.size))
+            ) as upload,
         ):
             while await upload.next():
                 upload.stream.write(to_bytes(await asyncio.to_thread(content.read)))

@@ -25,7 +25,8 @@ def _unrepeatable(error: Error, problem: str, remedy: str) -> Error:
 class Source:
     """The content of an upload."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, size: int | None = None) -> None:
+        self.size = size
         self._file = file
         self._is_touched = False
         self._is_over = False
@@ -55,7 +56,9 @@ def reading(source: PathOrFile, name: str | None) -> Iterator[tuple[Source, str]
     """Yields the content and the name of an upload. After a failure, it rewinds an open file or forbids a retry."""
     if isinstance(source, (str, os.PathLike)):
         with open(source, "rb") as file:
-            yield Source(file), Path(source).name if name is None else name
+            # Pipes and devices have no size.
+            size = os.fstat(file.fileno()).st_size or None
+            yield Source(file, size), Path(source).name if name is None else name
     elif not hasattr(source, "read"):
         raise TypeError(f"put_file: the source is of type {type(source).__name__}; expected a path or a binary file")
     elif name is None:

@@ -209,7 +209,9 @@ class Room(BaseRoom):
         """
         with (
             _files.reading(source, name) as (content, stored_name),
-            closing(Items(self._connection, encode("put_file", to=self._to, name=stored_name))) as upload,
+            closing(
+                Items(self._connection, encode("put_file", to=self._to, name=stored_name, size=content.size))
+            ) as upload,
         ):
             while upload.next():
                 upload.stream.write(to_bytes(content.read()))

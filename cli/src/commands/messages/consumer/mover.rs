@@ -118,6 +118,7 @@ impl<'a> Mover<'a> {
     /// Stores the parts of a file in the other room, and returns the message that names the copy.
     async fn copy_file(&self, mut reader: FileReader) -> std::result::Result<Message, Error> {
         let mut writer = self.bus.begin_file(&self.publisher, reader.name()).await?;
+        writer.expect_size(reader.size())?;
         while let Some(part) = reader.next().await? {
             writer.write(&part).await?;
         }

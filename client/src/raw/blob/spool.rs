@@ -1,0 +1,51 @@
+//! Holds the sealed parts of a file of unknown size until its end shows whether the room can keep it.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+
+/// Largest file that is held back, in bytes. A larger one might fill the temporary directory.
+pub(super) const BYTES_MAX: u64 = 4 << 30;
+/// Number of parts that stay in memory: 8 MiB, as much as an upload has in flight.
+const IN_MEMORY: usize = 32;
+
+/// A queue of parts that is first filled and then emptied. Later parts go into a temporary file without a name.
+#[derive(Default)]
+pub(super) struct Spool {
+    memory: VecDeque<Bytes>,
+    file: Option<File>,
+    /// The offset and length of each part in the file.
+    extents: VecDeque<(u64, usize)>,
+}
+
+impl Spool {
+    /// Appends a part. After an error, the earlier parts are still there.
+    pub fn push(&mut self, part: &Bytes) -> io::Result<()> {
+        if self.memory.len() < IN_MEMORY {
+            self.memory.push_back(part.clone());
+            return Ok(());
+        }
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(tempfile::tempfile()?),
+        };
+        let offset = self.extents.back().map_or(0, |(offset, length)| offset + *length as u64);
+        file.write_all_at(part, offset)?;
+        self.extents.push_back((offset, part.len()));
+        Ok(())
+    }
+
+    /// Takes the oldest part.
+    pub fn pop(&mut self) -> io::Result<Option<Bytes>> {
+        if let Some(part) = self.memory.pop_front() {
+            return Ok(Some(part));
+        }
+        let (Some(file), Some((offset, length))) = (&self.file, self.extents.pop_front()) else { return Ok(None) };
+        let mut part = vec![0; length];
+        file.read_exact_at(&mut part, offset)?;
+        Ok(Some(part.into()))
+    }
+}
