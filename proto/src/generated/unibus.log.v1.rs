@@ -837,6 +837,9 @@ pub struct ConsumerPut {
     /// The users who may work with it too; not set: unchanged. Known from level 9 on.
     #[prost(message, optional, tag = "10")]
     pub sharing: ::core::option::Option<super::super::v1::Sharing>,
+    /// The caller may not purge the room, so a work queue keeps the jobs that this command skips. Known from level 13 on.
+    #[prost(bool, tag = "11")]
+    pub keeps_skipped: bool,
 }
 /// Creates, changes or removes a consumer over a filter, and the consumers of its name in the rooms that it selects.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

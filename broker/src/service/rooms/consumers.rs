@@ -40,6 +40,8 @@ const WAITS_LEVEL: u32 = 5;
 const KEYS_LEVEL: u32 = 6;
 /// Feature level that introduced fetches with an id.
 const FETCH_IDS_LEVEL: u32 = 7;
+/// Feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
+const SKIPPED_JOBS_LEVEL: u32 = 13;
 /// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
 pub(super) const STALENESS_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
@@ -152,6 +154,7 @@ impl<E: Env> Service<E> {
             None => From::Latest(Latest {}),
         };
         let next_sequence = self.start_position(&asked.access, start).await?;
+        let may_purge = asked.access.may.manage && self.check_member_key(&asked.actor, &asked.access).is_ok();
         let put = ConsumerPut {
             consumer: asked.reference(),
             settings: request.settings,
@@ -163,6 +166,7 @@ impl<E: Env> Service<E> {
             must_exist,
             sharing: request.sharing,
             key_header: request.key_header,
+            keeps_skipped: !may_purge && self.shards().feature_level() >= SKIPPED_JOBS_LEVEL,
         };
         match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {

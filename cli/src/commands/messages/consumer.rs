@@ -14,7 +14,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Consumer, ConsumerSettings, FilterConsumer, PutConsumerResponse};
+use unibus_proto::v1::{Consumer, ConsumerSettings, FilterConsumer, PutConsumerResponse, RoomRole};
 
 pub use self::explain::explain;
 use super::range::start_at;
@@ -304,7 +304,12 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
         let shared = client.share_consumer(subject, name, users).await;
         consumer = shared.during(format!("share consumer {name} of {subject}")).map_err(Failure::partly)?;
     }
+    let starts_late = answer.created && args.from.is_some_and(|from| from != StartAt::Earliest);
+    let may_skip = starts_late || answer.moved_from.is_some_and(|from| from < consumer.next_sequence);
     report_put(args, subject, &PutConsumerResponse { consumer: Some(consumer), ..answer }, out)?;
+    if may_skip {
+        explain_skipped_jobs(client, subject, out).await;
+    }
     if args.rooms.as_subject().is_some() {
         out.hint(format!("next: unibusctl consume {subject} {name}{}", owner_flag(client)));
     }
@@ -381,15 +386,25 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
                  again, including acknowledged ones"
             ));
         }
-        if undo_to < next && client.room(subject).await.is_ok_and(|room| room.until_acked) {
-            out.hint(format!(
-                "{subject} is a work queue, so it deletes the skipped messages unless another consumer needs them"
-            ));
+        if undo_to < next && explain_skipped_jobs(client, subject, out).await {
             continue;
         }
         out.hint(format!("back: unibusctl consumer reset {subject} {name} --to {undo_to}{}", owner_flag(client)));
     }
     Ok(())
+}
+
+/// Says what becomes of skipped jobs if the room is a work queue, and returns whether it is one.
+async fn explain_skipped_jobs(client: &Client, subject: &Subject, out: Output) -> bool {
+    let Some(room) = client.room(subject).await.ok().filter(|room| room.until_acked) else { return false };
+    out.hint(match room.own_role() {
+        RoomRole::Admin => format!("{subject} is a work queue, so it deletes the skipped messages unless another consumer needs them"),
+        _ => format!(
+            "{subject} is a work queue; unless you may purge it, jobs that this consumer never received stay, with all later \
+             ones, until another consumer finishes them or an admin runs `unibusctl room purge`"
+        ),
+    });
+    true
 }
 
 async fn skip(client: &Client, subject: &Subject, name: &ConsumerName, before: u64, out: Output) -> Result<()> {
@@ -401,6 +416,7 @@ async fn skip(client: &Client, subject: &Subject, name: &ConsumerName, before: u
         return Err(Failure::usage(message).during(step));
     }
     let consumer = client.skip_consumer(subject, name, Sequence(before)).await.during(step)?;
+    explain_skipped_jobs(client, subject, out).await;
     out.either("consumer", || describe(&consumer), || format!("{name}\tskipped\tall before sequence {before}"))
 }
 

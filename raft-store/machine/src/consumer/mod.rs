@@ -178,10 +178,18 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
 
     let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
     let moved_from = known.as_ref().filter(|_| put.moves).map(|row| row.next_sequence);
+    let first_skipped = match &known {
+        None => Some(room.floor),
+        Some(row) if put.clears => moved_from.map(|_| finished_below(row)),
+        Some(_) => moved_from,
+    };
     let mut row = match known {
         Some(row) => row,
         None => ConsumerRow { next_sequence, key_header: put.key_header, ..create(step, &id, &room)? },
     };
+    if let Some(first) = first_skipped {
+        work_queue::note_move(step.rows, (id.room, &room), &mut row, first..next_sequence, put.keeps_skipped);
+    }
     row.settings = Some(settings);
     row.paused = put.paused.unwrap_or(row.paused);
     row.shared_with = put.sharing.map_or(row.shared_with, |sharing| sharing.users);

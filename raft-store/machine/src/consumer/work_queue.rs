@@ -2,12 +2,18 @@
 //!
 //! A consumer that is removed, or whose user loses access, still counts for [`JOBS_KEPT_FOR_SUCCESSOR`]. Otherwise the
 //! other consumers would take its jobs away in the moment before it is replaced.
+//!
+//! Skipping jobs is a purge. If a user who may not purge makes a consumer skip jobs, they stay until another consumer has
+//! finished them.
+
+use std::ops::Range;
 
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::row::{ConsumerRow, RoomRow, Vacancy};
 
 use super::{finished_below, of_room};
+use crate::backlog::jobs_from;
 use crate::mutants;
 use crate::room::{access, retention};
 use crate::rows::{self, Rows};
@@ -24,30 +30,69 @@ pub(super) fn vacate<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, name: &Con
     if room.vacancies.len() == VACANCIES_MAX {
         room.vacancies.remove(0);
     }
-    room.vacancies.push(Vacancy { name: name.to_string(), sequence: finished_below(row), since_ms: step.now() });
+    let sequence = released_below(row, room.floor);
+    room.vacancies.push(Vacancy { name: name.to_string(), sequence, since_ms: step.now() });
 }
 
-/// The first entry that some consumer of a room still needs; `None` if no consumer counts. Schedules the room's next
+/// Records that a consumer starts at, or moves to, the end of `skipped`. The range is empty for a move backwards.
+pub(super) fn note_move<R: Rows>(
+    rows: &R,
+    (id, room): (RoomId, &RoomRow),
+    row: &mut ConsumerRow,
+    skipped: Range<u64>,
+    keeps_skipped: bool,
+) {
+    let has_jobs =
+        |range: &Range<u64>| jobs_from(rows, (id, room), range.start) > jobs_from(rows, (id, room), range.end);
+    let earlier = row.skipped_from..row.skipped_to.min(skipped.end);
+    let ranges = [Some(earlier), (keeps_skipped && room.until_acked).then_some(skipped)];
+    let kept = ranges.into_iter().flatten().filter(has_jobs);
+    let kept = kept.reduce(|earlier, later| earlier.start.min(later.start)..later.end).unwrap_or_default();
+    row.skipped_from = kept.start;
+    row.skipped_to = kept.end;
+}
+
+/// The end of the entries from `floor` on that a consumer has finished without skipping any.
+fn released_below(row: &ConsumerRow, floor: u64) -> u64 {
+    if row.skipped_to > floor { finished_below(row).min(row.skipped_from) } else { finished_below(row) }
+}
+
+/// The end of the entries from `floor` on of which each was finished, and not only skipped, by some consumer.
+fn released_by_any(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
+    while let Some(end) = consumers.iter().map(|row| released_below(row, floor)).max().filter(|end| *end > floor) {
+        floor = end;
+    }
+    floor
+}
+
+/// The first entry that a work queue must keep; `None` if no consumer counts. Schedules the room's next
 /// check for the time at which a former consumer stops counting.
 pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow)) -> Option<u64> {
-    let mut finished = Vec::new();
+    let mut consumers = Vec::new();
     let mut vacancies = std::mem::take(&mut room.vacancies);
     for (id, mut row) in of_room(step.rows, room_id, usize::MAX) {
-        vacancies.retain(|vacancy| vacancy.name != id.name.as_str() || row.created_ms < vacancy.since_ms);
+        let takes_over = |vacancy: &Vacancy| {
+            vacancy.name == id.name.as_str() && row.created_ms >= vacancy.since_ms && row.skipped_to <= vacancy.sequence
+        };
+        vacancies.retain(|vacancy| !takes_over(vacancy));
         let may_read = access::in_room(step.rows, room_id, room, id.user.as_str()).subscribe;
         if step.knows_work_queues() && may_read == (row.orphaned_ms > 0) {
             row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
             rows::put(step.rows, &id.key(), &row);
         }
         if may_read || (row.orphaned_ms > 0 && still_counts(step, (room_id, room), row.orphaned_ms)) {
-            finished.push(finished_below(&row));
+            consumers.push(row);
         }
     }
 
     vacancies.retain(|vacancy| still_counts(step, (room_id, room), vacancy.since_ms));
-    finished.extend(vacancies.iter().map(|vacancy| vacancy.sequence));
     room.vacancies = vacancies;
-    if mutants::is(mutants::SLOWEST_IGNORED) { finished.into_iter().max() } else { finished.into_iter().min() }
+
+    let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
+    let released = released_by_any(&consumers, vacated.clone().fold(room.floor, u64::max));
+    let finished = consumers.iter().map(finished_below).chain(vacated);
+    let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
+    finished.map(|finished| finished.min(released))
 }
 
 /// Returns whether a consumer that ended at this log time still counts, and if so schedules a check for when it stops.

@@ -1,8 +1,8 @@
-//! A work queue keeps the jobs of a consumer that has ended, so that a successor finds them.
+//! A work queue keeps the jobs of a consumer that has ended or has skipped them, so that a successor finds them.
 
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerRemove, RoomCreate};
+use unibus_proto::log::{ConsumerPut, ConsumerRemove, RoomCreate};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRole, RosterOp};
 
@@ -11,22 +11,40 @@ use crate::consumers::{ROOM, fetch, put, settle_waiting, which};
 
 const KEPT_MS: u64 = JOBS_KEPT_FOR_SUCCESSOR.as_millis() as u64;
 
-/// A queue with jobs at the sequences 2 and 3. Alice's consumer has finished both, and Bob's consumer `slow` neither.
-fn queue(alice: &Person, bob: &Person) -> Log {
+/// A queue with jobs at the sequences 2 and 3, and no consumer.
+fn waiting_jobs(alice: &Person, bob: &Person) -> Log {
     let mut log = Log::newest_shard();
     let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
     event.until_acked = Some(true);
     let event = Some(alice.sign(&event));
     log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
     log.add_member(alice, ROOM, bob, RoomRole::Member);
-    log.answer(put("alice", "work", ConsumerSettings::default()));
-    log.answer(put("bob", "slow", ConsumerSettings::default()));
     log.publish(alice.group(ROOM, "p", 1, &["a", "b"]));
-    for (sequence, _) in fetch(&mut log, 9) {
-        settle_waiting(&mut log, sequence, 1, Outcome::Ack);
+    log
+}
+
+/// A queue in which Alice's consumer has finished both jobs, and Bob's consumer `slow` neither.
+fn queue(alice: &Person, bob: &Person) -> Log {
+    let mut log = waiting_jobs(alice, bob);
+    log.answer(put("bob", "slow", ConsumerSettings::default()));
+    finish_all(&mut log);
+    log
+}
+
+/// Lets Alice's consumer `work` finish the jobs that it gets.
+fn finish_all(log: &mut Log) {
+    log.answer(put("alice", "work", ConsumerSettings::default()));
+    for (sequence, _) in fetch(log, 9) {
+        settle_waiting(log, sequence, 1, Outcome::Ack);
     }
     log.pass(1_000);
-    log
+}
+
+/// Creates or resets a consumer at a sequence, for a caller who may not purge.
+fn skip_to(log: &mut Log, user: &str, name: &str, next_sequence: u64) {
+    let put = ConsumerPut { consumer: which(user, name), next_sequence, keeps_skipped: true, ..Default::default() };
+    log.answer(Command::ConsumerPut(ConsumerPut { moves: true, clears: true, ..put }));
+    log.pass(1_000);
 }
 
 fn has_jobs(log: &Log) -> bool {
@@ -77,5 +95,62 @@ fn the_jobs_of_a_removed_member_stay_for_an_hour() {
     log.pass(KEPT_MS - 1);
     assert!(has_jobs(&log));
     log.pass(1);
+    assert!(!has_jobs(&log));
+}
+
+#[test]
+fn skipped_jobs_stay_until_another_consumer_has_finished_them() {
+    let mut log = waiting_jobs(&Person::new("alice"), &Person::new("bob"));
+
+    skip_to(&mut log, "bob", "slow", 4);
+    assert!(has_jobs(&log));
+
+    finish_all(&mut log);
+    assert!(!has_jobs(&log));
+}
+
+#[test]
+fn skipped_jobs_outlast_the_consumer_that_skipped_them() {
+    let mut log = waiting_jobs(&Person::new("alice"), &Person::new("bob"));
+    skip_to(&mut log, "bob", "slow", 4);
+
+    remove_slow(&mut log);
+    log.pass(1_000);
+    log.pass(KEPT_MS);
+
+    assert!(has_jobs(&log));
+}
+
+#[test]
+fn a_reset_over_unacknowledged_jobs_can_be_undone() {
+    let mut log = waiting_jobs(&Person::new("alice"), &Person::new("bob"));
+    log.answer(put("alice", "work", ConsumerSettings::default()));
+    fetch(&mut log, 9);
+
+    skip_to(&mut log, "alice", "work", 4);
+    assert!(has_jobs(&log));
+
+    skip_to(&mut log, "alice", "work", 0);
+    finish_all(&mut log);
+    assert!(!has_jobs(&log));
+}
+
+#[test]
+fn a_successor_that_skips_the_jobs_does_not_end_their_hour() {
+    let mut log = queue(&Person::new("alice"), &Person::new("bob"));
+    remove_slow(&mut log);
+
+    skip_to(&mut log, "alice", "slow", 4);
+
+    assert!(has_jobs(&log));
+}
+
+#[test]
+fn skipping_only_roster_events_holds_nothing_back() {
+    let mut log = waiting_jobs(&Person::new("alice"), &Person::new("bob"));
+
+    skip_to(&mut log, "alice", "work", 2);
+    finish_all(&mut log);
+
     assert!(!has_jobs(&log));
 }
