@@ -1,6 +1,5 @@
 //! A place on a room's timeline, as users name it: by sequence, by time, or by its ends.
 
-use jiff::tz::TimeZone;
 use unibus_client::Client;
 
 use crate::exit::{Failure, Result};
@@ -41,9 +40,8 @@ pub fn any(text: &str) -> std::result::Result<Place, String> {
 /// Resolves a time by the clock of a node, as that of this machine may be wrong.
 pub async fn time_ms(client: &Client, option: &str, moment: Moment, out: Output) -> Result<u64> {
     let now_ms = client.node_time_ms().await.during(option)?;
-    let (ms, note) = moment
-        .resolve(now_ms, &TimeZone::system(), Twice::First)
-        .map_err(|error| Failure::usage(format!("{option}: {error}")))?;
+    let (ms, note) =
+        moment.resolve(now_ms, Twice::First).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
     note.into_iter().for_each(|note| out.hint(format!("{option}: {note}")));
     Ok(ms)
 }

@@ -1,5 +1,6 @@
 //! Times and durations: printed as RFC 3339 in UTC with milliseconds, and parsed in the forms that users type.
 
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
@@ -8,6 +9,9 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use unibus_proto::input::text::word;
 
 use crate::parse;
+
+/// The file that sets the time zone unless `TZ` does.
+const LOCALTIME: &str = "/etc/localtime";
 
 /// The clock of this machine, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
@@ -19,9 +23,35 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{:.3}", timestamp(ms))
 }
 
-/// Formats milliseconds since the Unix epoch in the local time zone, with a `strftime` pattern.
+/// Formats milliseconds since the Unix epoch in the local time zone, with a `strftime` pattern. If that zone is
+/// unknown, the time is in UTC and says so.
 pub fn in_local_zone(ms: u64, pattern: &str) -> String {
-    TimeZone::system().to_datetime(timestamp(ms)).strftime(pattern).to_string()
+    match local_zone() {
+        Ok(zone) => zone.to_datetime(timestamp(ms)).strftime(pattern).to_string(),
+        Err(_) => format!("{} UTC", timestamp(ms).strftime(pattern)),
+    }
+}
+
+/// The time zone of this machine, which is UTC if none is configured. Fails if the configured zone cannot be read.
+fn local_zone() -> Result<TimeZone, String> {
+    if let Some(zone) = TimeZone::try_system().ok().filter(|zone| !zone.is_unknown()) {
+        return Ok(zone);
+    }
+    let (source, name) = match (std::env::var_os("TZ"), std::fs::read_link(LOCALTIME)) {
+        (Some(name), _) => ("TZ", PathBuf::from(name)),
+        (None, Ok(target)) => (LOCALTIME, target),
+        (None, Err(_)) if Path::new(LOCALTIME).exists() => (LOCALTIME, LOCALTIME.into()),
+        (None, Err(_)) => return Ok(TimeZone::UTC),
+    };
+    // These zones need no file.
+    if ["UTC", ":UTC", "GMT"].iter().any(|utc| name.ends_with(utc)) {
+        return Ok(TimeZone::UTC);
+    }
+    Err(format!(
+        "a local time needs the time zone, but {source} names {name:?}, which this machine does not know; set TZ to a name \
+         such as Europe/Berlin and install the package tzdata, or give the time with its offset, such as \
+         2026-12-23T14:00:00+01:00"
+    ))
 }
 
 fn timestamp(ms: u64) -> Timestamp {
@@ -112,8 +142,13 @@ fn local(text: &str) -> Option<DateTime> {
 
 impl Moment {
     /// The moment in milliseconds since the Unix epoch if the current time is `now_ms`, and a remark about a local
-    /// time that does not exist exactly once.
-    pub fn resolve(self, now_ms: u64, zone: &TimeZone, twice: Twice) -> Result<(u64, Option<String>), String> {
+    /// time that does not exist exactly once. A local time is an error if the machine's time zone is unknown.
+    pub fn resolve(self, now_ms: u64, twice: Twice) -> Result<(u64, Option<String>), String> {
+        let zone = if matches!(self, Self::Ago(_) | Self::At(_)) { TimeZone::UTC } else { local_zone()? };
+        self.resolve_in(now_ms, &zone, twice)
+    }
+
+    fn resolve_in(self, now_ms: u64, zone: &TimeZone, twice: Twice) -> Result<(u64, Option<String>), String> {
         let ms = |timestamp: Timestamp| timestamp.as_millisecond().max(0) as u64;
         let local = match self {
             Self::Ago(duration) => return Ok((now_ms.saturating_sub(duration.as_millis() as u64), None)),
@@ -179,7 +214,7 @@ mod tests {
     /// The result of parsing a text at 09:12 on 2026-12-23.
     fn understood(text: &str, twice: Twice) -> (String, Option<String>) {
         let now: Timestamp = "2026-12-23T09:12:00+01".parse().unwrap();
-        let (ms, note) = moment(text).unwrap().resolve(now.as_millisecond() as u64, &zone(), twice).unwrap();
+        let (ms, note) = moment(text).unwrap().resolve_in(now.as_millisecond() as u64, &zone(), twice).unwrap();
         (rfc3339(ms), note)
     }
 

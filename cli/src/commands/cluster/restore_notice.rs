@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 
-use jiff::tz::TimeZone;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
@@ -26,7 +25,7 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
     signer::check_plan(&args.plan)?;
     // The period goes by the clock of this machine, so that no node can widen it.
     let lost_until_ms = now_ms();
-    let since = args.since.resolve(lost_until_ms, &TimeZone::system(), Twice::First);
+    let since = args.since.resolve(lost_until_ms, Twice::First);
     let (lost_from_ms, note) = since.map_err(|error| Failure::usage(format!("--since: {error}")))?;
     note.into_iter().for_each(|note| out.hint(format!("--since: {note}")));
 

@@ -2,8 +2,6 @@
 
 use std::io::IsTerminal;
 
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use tokio::io::BufReader;
 use tokio::sync::watch;
 use unibus_client::e2e::{Opened, Refusal};
@@ -22,6 +20,7 @@ use crate::rooms::entry::describe;
 use crate::session::{During, bus, publisher_on};
 use crate::stop::interrupted;
 use crate::stored;
+use crate::time::in_local_zone;
 use crate::waits::Waits;
 
 const COMMANDS: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NAME] or /quit";
@@ -30,7 +29,7 @@ const COMMANDS: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NAME] o
 pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     let (client, _waits) = Waits::open(global, out)?;
     let bus = bus(client)?;
-    let screen = Screen { out, thread: args.thread.as_deref(), zone: TimeZone::system() };
+    let screen = Screen { out, thread: args.thread.as_deref() };
     let step = format!("chat in {}", args.subject);
     let start = show_earlier(&bus, args, &screen).await.map_err(|failure| failure.during(&step))?;
     let mut messages = bus.subscribe(args.subject.as_str()).start(start).await.during(&step)?;
@@ -115,7 +114,6 @@ struct Screen<'a> {
     out: Output,
     /// The only thread that is shown.
     thread: Option<&'a str>,
-    zone: TimeZone,
 }
 
 impl Screen<'_> {
@@ -133,9 +131,9 @@ impl Screen<'_> {
     }
 
     fn line(&self, message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
-        let time = self.zone.to_datetime(Timestamp::from_millisecond(message.time_ms as i64).unwrap_or_default());
+        let time = in_local_zone(message.time_ms, "%b %d %H:%M");
         let number = if message.ephemeral { String::new() } else { format!("#{} ", message.sequence.0) };
-        let mut line = format!("{} {number}{}", time.strftime("%b %d %H:%M"), message.user);
+        let mut line = format!("{time} {number}{}", message.user);
         if message.is_unverified() {
             line.push_str(" (unverified)");
         }

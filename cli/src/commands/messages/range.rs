@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use jiff::tz::TimeZone;
 use unibus_client::{Client, Start};
 
 use crate::args::SubArgs;
@@ -37,9 +36,8 @@ impl Range {
         }
         let now_ms = client.node_time_ms().await?;
         let resolve = |option: &str, moment: Moment, twice| {
-            let (ms, note) = moment
-                .resolve(now_ms, &TimeZone::system(), twice)
-                .map_err(|error| Failure::usage(format!("{option}: {error}")))?;
+            let (ms, note) =
+                moment.resolve(now_ms, twice).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
             note.into_iter().for_each(|note| out.hint(format!("{option}: {note}")));
             Ok::<_, Failure>(ms)
         };

@@ -1,6 +1,5 @@
 //! `schedule`, and `pub` with `--in` or `--at`.
 
-use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use unibus_client::Client;
 use unibus_client::state::{Entry, RoomState, StateKind, When};
@@ -69,7 +68,7 @@ async fn put(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()>
 async fn when_once(once: &Once, client: &Client, out: Output) -> Result<When> {
     let Some(moment) = once.at else { return Ok(When::after(once.delay.unwrap_or_default())) };
     let now_ms = client.node_time_ms().await?;
-    let resolved = moment.resolve(now_ms, &TimeZone::system(), Twice::First);
+    let resolved = moment.resolve(now_ms, Twice::First);
     let (time_ms, note) = resolved.map_err(|why| Failure::usage(format!("--at: {why}")))?;
     if time_ms < now_ms {
         let message = format!(

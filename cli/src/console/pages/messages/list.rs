@@ -1,6 +1,5 @@
 //! The messages of a room, newest first: the latest ones live, or a page by sequence or time.
 
-use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use unibus_client::Start;
 use unibus_client::e2e::Opened;
@@ -92,7 +91,7 @@ async fn start(page: &Page, room: &OpenRoom) -> Result<Option<Start>> {
         Some(Place::Earliest | Place::Sequence(_)) => Some(Start::Earliest),
         Some(Place::Time(moment)) => {
             let now_ms = page.client().node_time_ms().await.during(STEP)?;
-            Some(Start::TimeMs(moment.resolve(now_ms, &TimeZone::system(), Twice::First).map_err(invalid)?.0))
+            Some(Start::TimeMs(moment.resolve(now_ms, Twice::First).map_err(invalid)?.0))
         }
     })
 }

@@ -1,6 +1,5 @@
 //! The facts and settings of a room, and the deletion of its messages.
 
-use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use unibus_proto::v1::Room;
 
@@ -91,7 +90,7 @@ pub(super) const REMOVE: Action = Action {
 pub fn pin_place(values: &mut Values, field: &str, room: &Room) {
     let pinned = match place::any(values.get(field)) {
         Ok(Place::Latest) => (room.head + 1).to_string(),
-        Ok(Place::Time(moment)) => match moment.resolve(now_ms(), &TimeZone::system(), Twice::First) {
+        Ok(Place::Time(moment)) => match moment.resolve(now_ms(), Twice::First) {
             Ok((ms, _)) => rfc3339(ms),
             Err(_) => return,
         },
