@@ -63,6 +63,16 @@ mod linux {
         fs::read_to_string("/proc/sys/fs/nr_open").ok()?.trim().parse().ok()
     }
 
+    /// Number of descriptors that this process has open.
+    pub(crate) fn open_files() -> Option<u64> {
+        const DIR: &str = "/proc/self/fd";
+        // Since Linux 6.2, the size of this directory is the number of its entries.
+        match fs::metadata(DIR).ok()?.len() {
+            0 => Some(fs::read_dir(DIR).ok()?.count() as u64),
+            count => Some(count),
+        }
+    }
+
     /// Bytes of the largest IP packet that reaches 127.0.0.1.
     pub(crate) fn loopback_mtu() -> Option<u32> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
@@ -104,6 +114,10 @@ mod portable {
     }
 
     pub(crate) fn open_files_max() -> Option<u64> {
+        None
+    }
+
+    pub(crate) fn open_files() -> Option<u64> {
         None
     }
 

@@ -168,6 +168,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn lock(&self, path: &Path) -> impl Future<Output = io::Result<Self::Lock>> + Send;
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> impl Future<Output = io::Result<u64>> + Send;
+    /// Number of further files and sockets that this process may open; `None` if it is unlimited or unknown.
+    fn free_descriptors(&self) -> Option<u64> {
+        None
+    }
     /// Total bytes of the files below `path`. Files may come and go meanwhile; unreadable ones do not count.
     fn used_bytes(&self, path: &Path) -> impl Future<Output = u64> + Send {
         used_bytes(self, path)

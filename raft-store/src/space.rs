@@ -4,6 +4,8 @@
 //! while others can. Below the *reserve*, it also refuses entries from other leaders: the rest is for votes,
 //! commit indexes and purges, and for the checkpoints and snapshots that free files of the log. So a disk
 //! fills up in steps, and everything that was promised before the last one can be kept.
+//!
+//! A node that can open only few more files behaves as below the low mark, because a file that cannot be opened ends it.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,6 +26,8 @@ const FAR_BYTES: u64 = 8 << 30;
 /// Time for which the disk counts as full after a failed allocation, whatever it reports, since quotas and
 /// inodes may be exhausted too.
 const FAILED_FOR: Duration = Duration::from_secs(1);
+/// Descriptors that stay free for checkpoints, snapshots and new files of the log.
+const DESCRIPTORS_RESERVED: u64 = 64;
 /// Shortest interval between log messages about refusals, which are retried at once.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
@@ -72,6 +76,8 @@ pub struct Space<E: Env> {
 struct State<E: Env> {
     free_bytes: u64,
     level: SpaceLevel,
+    /// True if fewer than [`DESCRIPTORS_RESERVED`] descriptors are free.
+    lacks_descriptors: bool,
     /// The last failed allocation, with its time.
     failed: Option<(InstantOf<E>, String)>,
     /// Time of the last log message about a refusal.
@@ -88,7 +94,13 @@ impl<E: Env> State<E> {
 impl<E: Env> Space<E> {
     /// Measures the file system that holds `dir`.
     pub async fn measure(env: E, dir: PathBuf, marks: SpaceMarks) -> Self {
-        let state = State { free_bytes: u64::MAX, level: SpaceLevel::Enough, failed: None, told: None };
+        let state = State {
+            free_bytes: u64::MAX,
+            level: SpaceLevel::Enough,
+            lacks_descriptors: false,
+            failed: None,
+            told: None,
+        };
         let space = Self { env, dir, marks, state: Mutex::new(state) };
         space.look().await;
         space
@@ -115,6 +127,8 @@ impl<E: Env> Space<E> {
 
     /// Measures the disk now.
     pub async fn look(&self) {
+        self.note_descriptors(self.env.disk().free_descriptors());
+
         // If the disk does not report its free space, only failed allocations count.
         let Ok(free) = self.env.disk().free_bytes(&self.dir).await else { return };
         let (before, level) = {
@@ -128,6 +142,14 @@ impl<E: Env> Space<E> {
             std::cmp::Ordering::Greater => tracing::warn!(?level, "{}", self.found(level, free)),
             std::cmp::Ordering::Less => tracing::info!(?level, free, "the disk has space again"),
             std::cmp::Ordering::Equal => {}
+        }
+    }
+
+    fn note_descriptors(&self, free: Option<u64>) {
+        let lacks = free.is_some_and(|free| free < DESCRIPTORS_RESERVED);
+        let lacked = std::mem::replace(&mut self.state().lacks_descriptors, lacks);
+        if lacks && !lacked {
+            tracing::warn!("{FEW_DESCRIPTORS}");
         }
     }
 
@@ -148,7 +170,12 @@ impl<E: Env> Space<E> {
 
     /// The amount that the node accepts now.
     pub fn level(&self) -> SpaceLevel {
-        if self.has_failed() { SpaceLevel::Reserve } else { self.state().level }
+        let state = self.state();
+        match state.level {
+            _ if state.failed_lately().is_some() => SpaceLevel::Reserve,
+            SpaceLevel::Enough if state.lacks_descriptors => SpaceLevel::Low,
+            level => level,
+        }
     }
 
     /// True if an allocation failed recently.
@@ -196,6 +223,7 @@ impl<E: Env> Space<E> {
         let failed = failed.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
         Some(match failed {
             Some(why) => format!("{why}; {REMEDY}"),
+            None if level == SpaceLevel::Low && self.state().lacks_descriptors => FEW_DESCRIPTORS.into(),
             None => self.found(level, free),
         })
     }
@@ -218,6 +246,8 @@ impl<E: Env> Space<E> {
     }
 }
 
+const FEW_DESCRIPTORS: &str = "the node has nearly reached its hard limit of open files; raise the limit to 65536 \
+                               (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
 const REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
 /// Part of a mark that must be free on top before the level improves again, so that a node at the mark does
 /// not switch back and forth.
@@ -278,5 +308,18 @@ mod tests {
         timeout::<TestEnv, _>(10 * FAILED_FOR, over).await.expect("it counts for a while only");
         let why = space.refuses_entries().expect("there is less than is needed");
         assert!(why.contains("has 85 MiB free, 90 MiB are needed"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn writes_are_refused_before_descriptors_run_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let space = Space::measure(TestEnv::new(1), dir.path().into(), SpaceMarks::default()).await;
+
+        space.note_descriptors(Some(DESCRIPTORS_RESERVED - 1));
+        assert_eq!(space.refuses_writes().as_deref(), Some(FEW_DESCRIPTORS));
+        assert_eq!(space.refuses_entries(), None);
+
+        space.note_descriptors(Some(DESCRIPTORS_RESERVED));
+        assert_eq!(space.refuses_writes(), None);
     }
 }

@@ -14,10 +14,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
-use unibus_proto::limits::{
-    CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, LONG_STREAMS_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX,
-};
+use unibus_proto::limits::{CONNECTIONS_PER_USER_MAX, LONG_STREAMS_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX};
 
+use crate::env::descriptors;
 use crate::env::listen::source;
 use crate::service::{Failure, Outcome};
 
@@ -67,8 +66,8 @@ impl Connections {
     pub fn open(self: &Arc<Self>, address: IpAddr) -> Result<Connection, String> {
         let source = source(address);
         let mut state = self.state();
-        if state.open >= CONNECTIONS_MAX {
-            return Err(format!("{CONNECTIONS_MAX} connections are open"));
+        if state.open >= descriptors::connections_max() {
+            return Err(format!("{} connections are open", state.open));
         }
         let waiting = state.not_signed_in.entry(source).or_default();
         if *waiting >= NOT_SIGNED_IN_MAX {
@@ -279,7 +278,8 @@ mod tests {
     fn the_connections_of_a_node_are_bounded() {
         let table = Arc::new(Connections::default());
         let open = |n: usize| table.open(address(&format!("10.0.{}.{}", n / 100, n % 100)));
-        let held: Vec<_> = (0..CONNECTIONS_MAX).map(open).collect::<Result<_, _>>().expect("room for all");
+        let held: Vec<_> =
+            (0..descriptors::connections_max()).map(open).collect::<Result<_, _>>().expect("room for all");
         assert!(open(0).is_err_and(|why| why.contains("2000")));
         drop(held);
         open(0).expect("they were closed");

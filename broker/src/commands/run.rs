@@ -23,7 +23,7 @@ use crate::api::local::LocalSocket;
 use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
 use crate::cluster::formation;
-use crate::env::{ProductionEnv, align_ticks, listen, supervisor};
+use crate::env::{ProductionEnv, align_ticks, descriptors, listen, supervisor};
 use crate::node::{Node, NodeConfig};
 use crate::setup::plan::Plan;
 use crate::setup::renewal;
@@ -36,6 +36,7 @@ const HEALTH_EVERY: Duration = Duration::from_millis(200);
 /// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason).
 pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
     forbid_core_dumps().map_err(|error| format!("switch core dumps off: {error}"))?;
+    descriptors::raise_limit();
     let data_dir = resolved.data_dir.clone();
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
     let ports = Ports::open(&resolved).await?;

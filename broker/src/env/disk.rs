@@ -197,6 +197,10 @@ impl Disk for FileDisk {
         .await
     }
 
+    fn free_descriptors(&self) -> Option<u64> {
+        super::descriptors::free()
+    }
+
     /// Runs as one job on the I/O thread: a node has thousands of files, and checks once a minute.
     async fn used_bytes(&self, path: &Path) -> u64 {
         self.at(path, |path| Ok(used_below(path))).await.unwrap_or(0)

@@ -1,6 +1,7 @@
 //! The production environment: tokio, QUIC, files on I/O threads, the system's clock and randomness.
 #![allow(clippy::disallowed_methods)] // This is where production's time and threads come from.
 
+pub(crate) mod descriptors;
 mod direct;
 mod disk;
 pub mod listen;

@@ -31,6 +31,8 @@ const LOCK_TRIES: usize = 250;
 
 /// The file to which sled writes rows.
 const FILE: &str = "db";
+/// The directory in which sled gives each large page a file of its own, which it writes once.
+const BLOBS: &str = "blobs";
 /// Factor and minimum of the space to reserve: sled writes pages and parts of pages into segments of 512 KiB,
 /// each padded to its end.
 const ROOM_FACTOR: u64 = 3;
@@ -49,8 +51,10 @@ struct Shared {
     db: Option<Db>,
     dir: PathBuf,
     reads: Arc<Reads>,
-    /// Descriptors of all files and directories, by path.
+    /// Descriptors of all files and directories except blobs, by path.
     open: Mutex<BTreeMap<PathBuf, File>>,
+    /// The length of each blob when it was synced. There may be more blobs than a process can keep open.
+    synced_blobs: Mutex<BTreeMap<PathBuf, u64>>,
 }
 
 impl Trees for SledTrees {
@@ -65,7 +69,7 @@ impl Trees for SledTrees {
             let open = Mutex::new(descriptors(&dir, BTreeMap::new())?);
             let reads = Arc::<Reads>::default();
             hang::watch(&reads, &dir.with_file_name(DAMAGED));
-            Ok(SledTree(Arc::new(Shared { db: Some(db), dir, reads, open })))
+            Ok(SledTree(Arc::new(Shared { db: Some(db), dir, reads, open, synced_blobs: Mutex::default() })))
         })
         .await
     }
@@ -169,6 +173,7 @@ impl Tree for SledTree {
             let mut open = tree.0.open.lock();
             *open = descriptors(&tree.0.dir, std::mem::take(&mut *open))?;
             // Files are synced before the directories that name them.
+            sync_blobs(&tree.0.dir.join(BLOBS), &mut tree.0.synced_blobs.lock())?;
             let (dirs, files): (Vec<_>, Vec<_>) = open.values().partition(|file| is_dir(file));
             files.into_iter().chain(dirs).try_for_each(File::sync_all)
         })
@@ -176,21 +181,42 @@ impl Tree for SledTree {
     }
 }
 
+/// Syncs the blobs that are not `synced` yet, with one descriptor at a time.
+fn sync_blobs(dir: &Path, synced: &mut BTreeMap<PathBuf, u64>) -> io::Result<()> {
+    let before = std::mem::take(synced);
+    let sync = |path: &Path| -> io::Result<u64> {
+        let length = fs::metadata(path)?.len();
+        if before.get(path) != Some(&length) {
+            File::open(path)?.sync_all()?;
+        }
+        Ok(length)
+    };
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        match sync(&path) {
+            // sled removes blobs that it no longer needs.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            length => drop(synced.insert(path, length?)),
+        }
+    }
+    Ok(())
+}
+
 fn is_dir(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.is_dir())
 }
 
-/// Descriptors of everything in `dir`, reused from `known` where possible.
+/// Descriptors of everything in `dir` except blobs, reused from `known` where possible.
 fn descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTreeMap<PathBuf, File>> {
     let mut found = BTreeMap::new();
     let mut todo = vec![dir.to_owned()];
     while let Some(path) = todo.pop() {
         let file = match known.remove(&path).map_or_else(|| File::open(&path), Ok) {
-            // sled removes blobs and snapshots that it no longer needs.
+            // sled removes snapshots that it no longer needs.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
-        if is_dir(&file) {
+        if is_dir(&file) && path != dir.join(BLOBS) {
             for entry in fs::read_dir(&path)? {
                 todo.push(entry?.path());
             }
@@ -287,6 +313,8 @@ mod tests {
         tree.sync().await.expect("synced");
         let after = tree.descriptors();
         assert!(before.iter().all(|path| after.contains(path)), "{after:?}");
-        assert!(after.iter().any(|path| path.parent().is_some_and(|dir| dir.ends_with("blobs"))), "{after:?}");
+        let blobs: Vec<_> = fs::read_dir(path.join(BLOBS)).unwrap().map(|entry| entry.unwrap().path()).collect();
+        assert!(!blobs.is_empty() && blobs.iter().all(|blob| tree.0.synced_blobs.lock().contains_key(blob)));
+        assert!(blobs.iter().all(|blob| !after.contains(blob)), "a blob holds a descriptor: {after:?}");
     }
 }
