@@ -113,8 +113,8 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Returns true if operators need a proposal when disks run full: it lets retention remove messages, takes access
-/// away, or moves nodes. All such commands are small, and clients rarely send them.
+/// Returns true if a proposal is needed when disks run full: it lets workers finish jobs or retention remove messages,
+/// takes access away, or moves nodes. None of these commands stores a body.
 fn takes_little(proposal: &Bytes) -> bool {
     Proposal::decode(proposal.clone()).is_ok_and(|proposal| proposal.command.is_some_and(|command| is_little(&command)))
 }
@@ -126,7 +126,6 @@ pub(super) fn is_little(command: &Command) -> bool {
         Command::DeviceListPut(put) => put.bundles.is_empty(),
         Command::GrantChange(change) => change.removes,
         Command::StateWrite(write) => write.request.as_ref().is_some_and(|request| request.content.is_none()),
-        Command::FilterChange(change) => change.kind() == unibus_proto::log::filter_change::Kind::Remove,
         Command::ClusterInit(_)
         | Command::UserChange(_)
         | Command::UserRekey(_)
@@ -141,6 +140,7 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::LockRenew(_)
         | Command::SegmentSealed(_)
         | Command::WipeBegin(_)
+        | Command::WipeDone(_)
         | Command::MessageErase(_)
         | Command::NodeAdd(_)
         | Command::NodeDrain(_)
@@ -151,12 +151,31 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::AccessSettled(_)
         | Command::EpochBumps(_)
         | Command::RevocationSettled(_)
+        | Command::KeysPublish(_)
+        | Command::MailTaken(_)
+        | Command::FilterChange(_)
+        | Command::ConsumerPut(_)
+        | Command::ConsumerFetch(_)
         | Command::ConsumerRemove(_)
         | Command::ConsumerAck(_)
         | Command::FeatureLevel(_) => true,
         Command::CommandBatch(batch) => batch.commands.iter().all(|one| one.command.as_ref().is_some_and(is_little)),
-        // Unknown commands are left to the version that knows them.
-        _ => false,
+        Command::UserAdd(_)
+        | Command::UserAttach(_)
+        | Command::RoomReserve(_)
+        | Command::RoomCreate(_)
+        | Command::PublishBatch(_)
+        | Command::KeysClaim(_)
+        | Command::MailSend(_)
+        | Command::BackupBegin(_)
+        | Command::BackupPut(_)
+        | Command::Recovery(_)
+        | Command::KeyringPut(_)
+        | Command::WrapsAdd(_)
+        | Command::SegmentRewrite(_)
+        | Command::RestoreNoticePut(_)
+        | Command::InvitationPut(_)
+        | Command::InvitationAccept(_) => false,
     }
 }
 
