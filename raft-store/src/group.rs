@@ -214,9 +214,8 @@ impl<E: Env> Group<E> {
         Ok(read_index)
     }
 
-    /// The same through openraft. Version 0.10.0-alpha.37 credits an answer to the newest request that ends
-    /// with the same entry, so a leader that stood still confirms itself by answers from before. So does
-    /// a leader whose heartbeats are answered late (`network/heartbeats.rs`). It serves only as a planted bug.
+    /// The same through openraft, which is given earlier answers for heartbeats that are answered late
+    /// (`network/heartbeats.rs`), and so may confirm a deposed leader. It serves only as a planted bug.
     async fn read_index_by_openraft(&self) -> Result<u64, ProposeError> {
         match self.0.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.log_id().index),

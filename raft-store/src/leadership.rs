@@ -16,7 +16,7 @@ const TRANSFER_LAG_MAX: u64 = 64;
 const TRANSFER_LAG_BYTES: u64 = 32 << 10;
 
 impl<E: Env> Group<E> {
-    /// Hands the leadership to `to`. Refuses if that cannot succeed, since openraft would try for ever.
+    /// Hands the leadership to `to`. Refuses if that cannot succeed, since the group takes no writes meanwhile.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), String> {
         self.check_transfer(to)?;
         let vote = self.0.raft.metrics().borrow_watched().vote;

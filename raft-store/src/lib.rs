@@ -40,7 +40,6 @@ mod pace;
 pub mod repair;
 pub mod replica;
 pub mod rounds;
-mod runtime;
 pub mod segment;
 pub mod snapshot;
 pub mod space;

@@ -111,8 +111,7 @@ impl<E: Env> RaftLogReader<TypeConfig<E>> for LogStore<E> {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read(start..end, READ_BYTES_MAX).await?;
-        // openraft 0.10.0-alpha.37 may purge entries that a closed replication stream is still reading, and would
-        // send the remaining ones as if they began at `start`. It treats an empty result as a heartbeat.
+        // openraft takes the first entry for the one at `start`, and an empty result for a heartbeat.
         let is_purged = entries.first().is_some_and(|first| first.log_id.index != start);
         Ok(if is_purged { Vec::new() } else { entries })
     }

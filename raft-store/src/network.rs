@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::Stream;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::stream_open::Purpose;
 
 use crate::codec::{decode_log_id, encode_log_id, encode_vote};
-use crate::env::{Env, Lane, Net, sleep};
+use crate::env::{Env, Lane, Net};
 use crate::mutants;
 use crate::replica::Replica;
 use crate::snapshot::SnapshotData;
@@ -68,8 +68,6 @@ use progress::Progress;
 /// Requests on an append stream that may wait for their answers between local nodes, where a larger window gains
 /// nothing.
 const WINDOW: usize = 4;
-/// Pause after a failure to open an append stream, which openraft would retry at once.
-const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
 type RpcResult<E, T> = Result<T, RPCError<TypeConfig<E>>>;
 type PerPeer<T> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<T>>>;
@@ -209,7 +207,7 @@ impl<E: Env> GroupPeers<E> {
     /// Records a vote that this node asks of `peer` or has granted to it, and gives the election time to end.
     fn note_vote(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
         self.elections.hold(self.transport.allowance(peer));
-        if !request.leadership_transfer {
+        if request.leadership_transfer_from.is_none() {
             self.elections.count(request.vote.leader_id.term);
         }
     }
@@ -263,20 +261,14 @@ impl<E: Env> Client<E> {
     }
 
     /// Runs one of openraft's replication sessions: a probe, or the stream of all further entries.
-    async fn session<S>(&mut self, input: S, option: RPCOption) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
+    async fn session<S>(&mut self, input: S) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Send + Unpin + 'static,
     {
-        self.peers.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
-        let link = match self.append_link().await {
-            Ok(link) => link,
-            Err(why) => {
-                sleep::<E>(REOPEN_PAUSE).await;
-                return Err(unreachable(why));
-            }
-        };
+        self.peers.lazy_followers.check_speaking().map_err(unreachable)?;
+        let link = self.append_link().await.map_err(unreachable)?;
 
-        let peers = self.peers.clone();
+        let peers = &self.peers;
         let context = Context {
             env: peers.transport.env.clone(),
             follower: self.peer,
@@ -286,9 +278,6 @@ impl<E: Env> Client<E> {
             parking: self.parking.clone(),
             silence_max: append::SILENCE_MAX.max(peers.transport.timing.election_max),
         };
-        // openraft 0.10.0-alpha.37 reads the commit index after it has checked that it still leads, so the index may
-        // be a later leader's. That leader's vote is saved before its commits are known here.
-        let input = input.take_while(move |request| std::future::ready(!peers.is_superseded(&request.vote)));
         Ok(Box::pin(append::stream(link, input, context)))
     }
 }
@@ -300,8 +289,8 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig<E>>,
         option: RPCOption,
-    ) -> RpcResult<E, AppendEntriesResponse<TypeConfig<E>>> {
-        self.peers.lazy_followers.speak::<E>(option.soft_ttl()).await.map_err(unreachable)?;
+    ) -> RpcResult<E, AppendResult<TypeConfig<E>>> {
+        self.peers.lazy_followers.check_speaking().map_err(unreachable)?;
         let heartbeat = self.peers.clone().heartbeat((self.peer, self.member), message::encode_append(&rpc));
         let age_max = match mutants::is("late-heartbeats-lost") {
             true => Duration::ZERO,
@@ -309,23 +298,21 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         };
         let response =
             self.latest_heartbeat.answer(heartbeat, option.soft_ttl(), age_max).await.map_err(unreachable)?;
-        message::decode_append_response(response).map_err(unreachable)
+        message::decode_append_response::<E>(response, rpc.prev_log_id, rpc.prev_log_id).map_err(unreachable)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<E, BoxStream<'s, RpcResult<E, StreamAppendResult<TypeConfig<E>>>>>>
+    ) -> BoxFuture<'s, RpcResult<E, BoxStream<'s, RpcResult<E, AppendResult<TypeConfig<E>>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + OptionalSend + Unpin + 'static,
     {
         if self.kind == StreamKind::Heartbeat {
             return openraft::network::stream_append_sequential(self, input, option);
         }
-        // The set-up is part of the stream, because openraft cancels only the stream when a leadership ends.
-        let answers: BoxStream<'s, _> = Box::pin(futures::stream::once(self.session(input, option)).try_flatten());
-        Box::pin(std::future::ready(Ok(answers)))
+        Box::pin(async move { self.session(input).await.map(|answers| answers as BoxStream<'s, _>) })
     }
 
     async fn vote(

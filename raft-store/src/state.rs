@@ -12,11 +12,11 @@ use crate::env::{Env, go_last};
 use crate::mutants;
 use crate::replica::{LogSynced, Replica, log_synced};
 use crate::snapshot::SnapshotData;
-use crate::types::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::wal::GroupLog;
 
 /// A snapshot with its metadata, as openraft passes it on.
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, unibus_proto::id::NodeId, Member, SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// Drives a [`Replica`]. Clones share it.
 pub struct StateMachine<E: Env> {

@@ -7,13 +7,12 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_id_adv};
+use openraft::impls::{self, BoxedErrorSource, ChangeMembers, InlineBatch, ProgressResponder, leader_id_adv};
 use openraft::{OptionalSend, RaftTypeConfig};
 use unibus_proto::id::{DirectoryId, NodeId};
 use unibus_proto::log;
 
 use crate::env::Env;
-use crate::runtime::RaftRuntime;
 
 /// The openraft configuration of an environment.
 pub struct TypeConfig<E>(PhantomData<fn() -> E>);
@@ -66,9 +65,11 @@ impl<E: Env> RaftTypeConfig for TypeConfig<E> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<NodeId, Member>;
     type Payload = Payload;
     type Entry = Entry;
-    type AsyncRuntime = RaftRuntime<E::Rt>;
+    type AsyncRuntime = E::Rt;
     type Responder<T>
         = ProgressResponder<Self, T>
     where
@@ -83,19 +84,19 @@ impl<E: Env> RaftTypeConfig for TypeConfig<E> {
 /// Term and node of a leader. The node is part of it because openraft allows several leaders in one term.
 pub type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 /// A position in a group's log.
-pub type LogId = openraft::LogId<LeaderId>;
+pub type LogId = impls::LogId<LeaderId>;
 /// A vote.
-pub type Vote = openraft::Vote<LeaderId>;
+pub type Vote = impls::Vote<LeaderId>;
 /// The payload of a log entry.
-pub type Payload = openraft::EntryPayload<Proposal, NodeId, Member>;
+pub type Payload = impls::EntryPayload<Proposal, Membership>;
 /// A log entry.
-pub type Entry = openraft::Entry<LeaderId, Payload>;
+pub type Entry = impls::Entry<LeaderId, Payload>;
 /// Voters and learners of a group.
-pub type Membership = openraft::Membership<NodeId, Member>;
+pub type Membership = impls::Membership<NodeId, Member>;
 /// A membership with the position of its entry.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// The position, membership and id of a snapshot.
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 /// The handle of a group's Raft, with its state machine.
 pub type Raft<E, SM> = openraft::Raft<TypeConfig<E>, SM>;
 

@@ -1,7 +1,6 @@
-//! The production runtime: tokio's, with the ticks of all Raft groups aligned.
+//! The production runtime: tokio's, with the ticks of all periodic tasks aligned.
 //!
-//! Each group ticks at its own phase. Nine groups would wake the process, and through heartbeats its peers, nine
-//! times per period; aligned, they wake it once and share a datagram.
+//! Each task ticks at its own phase, and would wake an idle process on its own. Aligned, they wake it once per period.
 
 use std::future::Future;
 use std::sync::OnceLock;
@@ -12,9 +11,8 @@ use unibus_raft_store::env::{AsyncRuntime, Instant};
 
 /// Tokio, with the times of ticks rounded up as [`align_ticks`] describes.
 ///
-/// openraft sleeps for two reasons: until a tick, and for a microsecond to collect notices of finished I/O (its
-/// `io_completion_forwarder`). The second must wait neither for the grid nor for a tokio timer, which takes a
-/// millisecond, as a follower's answer depends on it.
+/// openraft also sleeps for a microsecond to collect notices of finished I/O (its `io_completion_forwarder`). That must
+/// wait neither for the grid nor for a tokio timer, which takes a millisecond, as a follower's answer depends on it.
 #[derive(Debug)]
 pub struct NodeRuntime(TokioRuntime);
 

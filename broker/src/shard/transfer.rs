@@ -1,4 +1,4 @@
-//! Hands a group's leadership to another node. openraft neither checks the target nor gives up, so the preconditions
+//! Hands a group's leadership to another node. The group takes no writes during an attempt, so the preconditions
 //! are checked first: here that it is a reachable voter, in the group that it is caught up.
 
 use std::time::Duration;

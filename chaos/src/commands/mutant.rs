@@ -78,8 +78,7 @@ pub enum Mutant {
     ResumeOneEarly,
     /// A leader answers reads without confirming that it still leads.
     ReadsUnconfirmed,
-    /// A resumed leader accepts answers from before its pause as a confirmation, as openraft 0.10.0-alpha.37 does
-    /// (caught in one of several dozen pauses, on slow links).
+    /// A leader accepts answers to earlier heartbeats as the confirmation of a read (rarely caught).
     ReadsByOpenraft,
     /// Log time follows the clock of the leader alone.
     OneClockDecides,
@@ -99,7 +98,7 @@ pub enum Mutant {
     LostRemovalForgotten,
     /// Messages are stored under a keyring of an earlier roster, which a new member cannot open.
     OldKeyringAccepted,
-    /// A restarted leader leads on without an election (needs no special build; caught in the scenario leader-restore).
+    /// A restarted leader stands for election at once (needs no special build; the scenario leader-restore must pass).
     EnableLeaderRestore,
     /// An answer to a heartbeat counts only if it comes before the next heartbeat is due.
     LateHeartbeatsLost,

@@ -79,6 +79,14 @@ impl Instant for SimInstant {
     fn now() -> Self {
         Self(executor::current().lock().now)
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration.as_nanos().try_into().ok()?).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration.as_nanos().try_into().ok()?).map(Self)
+    }
 }
 
 /// Ends when virtual time reaches its deadline.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::id::NodeId;
@@ -23,7 +23,7 @@ use unibus_proto::peer::raft_response::Response;
 use super::control::response;
 use super::delays::Delays;
 use super::lazy_followers::{FollowerSlot, LINGER, SILENT};
-use super::message::{append_frame, decode_stream_result};
+use super::message::{append_frame, decode_append_response};
 use super::position::Position;
 use super::progress::Progress;
 use super::{RpcResult, WINDOW, unreachable};
@@ -47,7 +47,7 @@ const WINDOW_BYTES: u64 = 8 << 20;
 
 type ReceivedResponse = Result<peer::RaftResponse, NetError>;
 type Request<E> = AppendEntriesRequest<TypeConfig<E>>;
-pub(super) type Item<E> = RpcResult<E, StreamAppendResult<TypeConfig<E>>>;
+pub(super) type Item<E> = RpcResult<E, AppendResult<TypeConfig<E>>>;
 type Tx<E> = <<E as Env>::Net as Net>::Tx;
 /// Keeps an idle stream between openraft's sessions, which end after each probe.
 pub(super) type Parking<E> = Arc<Mutex<Option<AppendLink<E>>>>;
@@ -333,10 +333,7 @@ where
     }
 
     /// Handles a frame from the follower; `None` if it only reports progress.
-    fn answered(
-        &mut self,
-        answer: Option<ReceivedResponse>,
-    ) -> Result<Option<StreamAppendResult<TypeConfig<E>>>, String> {
+    fn answered(&mut self, answer: Option<ReceivedResponse>) -> Result<Option<AppendResult<TypeConfig<E>>>, String> {
         let response = response(answer.ok_or("the stream ended")?.map_err(|error| error.to_string())?)?;
         self.silent_since = now::<E>();
         if let Response::ReceivedBytes(bytes) = response {
@@ -355,7 +352,7 @@ where
             self.note_awaited(answer.awaited);
         }
 
-        let result = decode_stream_result::<E>(response, asked.previous, asked.last)?;
+        let result = decode_append_response::<E>(response, asked.previous, asked.last)?;
         self.is_refused = result.is_err();
         if let Ok(Some(matched)) = result {
             self.context.progress.note_delivered(self.context.follower, asked.bytes - reported);

@@ -235,10 +235,10 @@ async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_
         assert!(said.next().await.expect("an answer").is_err());
         assert!(frames.try_recv().is_err(), "it was told something");
         let start = now::<PipeEnv>();
-        assert_eq!(lazy_followers.speak::<PipeEnv>(LINGER).await, Err(SILENT));
+        assert_eq!(lazy_followers.check_speaking(), Err(SILENT));
         assert!(start.elapsed() >= LINGER, "openraft would ask without end");
         lazy_followers.keep_silent(false);
-        assert_eq!(lazy_followers.speak::<PipeEnv>(LINGER).await, Ok(()));
+        assert_eq!(lazy_followers.check_speaking(), Ok(()));
     }
 }
 
@@ -273,7 +273,7 @@ async fn a_located_follower_gets_no_probes_and_no_entry_twice() {
     let position = Some(Position { matched: Some(id(20)), missing_from: 21 });
     let (probes, mut ends) = session(position, vec![request(8, 16, 4), request(21, 29, 4)]);
     let answers: Vec<_> = probes.map(Result::unwrap).collect().await;
-    assert_eq!(answers, [Ok(Some(id(16))), Err(openraft::raft::StreamAppendError::Conflict(id(21)))]);
+    assert_eq!(answers, [Ok(Some(id(16))), Err(openraft::raft::AppendError::Conflict { log_id: id(21), hint: None })]);
     assert!(ends.frames.try_recv().is_err());
 
     let (overlapping, mut ends) = session(position, vec![request(16, 24, 4)]);

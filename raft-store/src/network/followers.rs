@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::id::NodeId;
@@ -128,8 +128,8 @@ impl<E: Env> Followers<E> {
         let sent_ms = Some(self.peers.transport.delays.stamp());
         let append = peer::AppendRequest { vote: Some(encode_vote(&vote)), sent_ms, ..peer::AppendRequest::default() };
         let answer = self.peers.call((node, member), Request::Append(append)).await;
-        match answer.and_then(decode_append_response::<E>) {
-            Ok(AppendEntriesResponse::HigherVote(higher)) => Some(higher),
+        match answer.and_then(|answer| decode_append_response::<E>(answer, None, None)) {
+            Ok(Err(AppendError::HigherVote(higher))) => Some(higher),
             Ok(_) => Some(vote),
             Err(why) => {
                 tracing::debug!(%node, why, "a voter did not confirm its leader");

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use unibus_proto::id::NodeId;
 
-use crate::env::{Env, WatchReceiver, sleep};
+use crate::env::{Env, WatchReceiver};
 use crate::types::{Entry, Payload, Proposal, TypeConfig};
 use crate::watched::WatchReceiverOf;
 
@@ -116,14 +116,9 @@ impl LazyFollowers {
         known.followers.values().filter(|_| silent).for_each(Follower::wake);
     }
 
-    /// Returns an error while nothing is sent to the followers, but only after `patience`, as if the request
-    /// had been lost: openraft retries at once if no request was taken from its stream.
-    pub async fn speak<E: Env>(&self, patience: Duration) -> Result<(), &'static str> {
-        if !self.is_silent() {
-            return Ok(());
-        }
-        sleep::<E>(patience).await;
-        Err(SILENT)
+    /// Returns an error while nothing is sent to the followers.
+    pub fn check_speaking(&self) -> Result<(), &'static str> {
+        if self.is_silent() { Err(SILENT) } else { Ok(()) }
     }
 
     /// True while nothing is sent to the followers.

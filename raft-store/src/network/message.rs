@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -15,7 +15,7 @@ use crate::codec::{
     CodecError, decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote, required,
 };
 use crate::env::Env;
-use crate::types::{Entry, LogId, Payload, TypeConfig};
+use crate::types::{Entry, LogId, Payload, TypeConfig, Vote};
 
 type C<E> = TypeConfig<E>;
 
@@ -110,8 +110,8 @@ pub fn encode_append<E: Env>(rpc: &AppendEntriesRequest<C<E>>) -> peer::AppendRe
 
 pub fn decode_append<E: Env>(rpc: peer::AppendRequest) -> Result<AppendEntriesRequest<C<E>>, CodecError> {
     let vote = decode_vote(required(rpc.vote.as_ref(), "vote of an append")?);
-    // A deposed leader with openraft 0.10.0-alpha.37 may send its successor's commit index under its own vote. The
-    // follower would then apply entries that the successor has overwritten.
+    // A deposed leader of an earlier release may send its successor's commit index under its own vote. The follower
+    // would then apply entries that the successor has overwritten.
     let leader_commit = rpc.committed.as_ref().map(decode_log_id).filter(|id| id.leader_id <= vote.leader_id);
     Ok(AppendEntriesRequest {
         vote,
@@ -121,74 +121,75 @@ pub fn decode_append<E: Env>(rpc: peer::AppendRequest) -> Result<AppendEntriesRe
     })
 }
 
-pub fn encode_append_response<E: Env>(response: &AppendEntriesResponse<C<E>>) -> Response {
-    let answer = |result: Outcome| peer::AppendResponse { result: result.into(), ..peer::AppendResponse::default() };
-    Response::Append(match response {
-        AppendEntriesResponse::Success => answer(Outcome::Success),
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            peer::AppendResponse { log_id: upto.as_ref().map(encode_log_id), ..answer(Outcome::Partial) }
-        }
-        AppendEntriesResponse::Conflict => answer(Outcome::Conflict),
-        AppendEntriesResponse::HigherVote(vote) => {
-            peer::AppendResponse { vote: Some(encode_vote(vote)), ..answer(Outcome::HigherVote) }
-        }
-    })
-}
-
-pub fn decode_append_response<E: Env>(response: Response) -> Result<AppendEntriesResponse<C<E>>, String> {
-    let Response::Append(answer) = response else { return Err(other("an append")) };
-    Ok(match answer.result() {
-        Outcome::Success => AppendEntriesResponse::Success,
-        Outcome::Partial => AppendEntriesResponse::PartialSuccess(answer.log_id.as_ref().map(decode_log_id)),
-        Outcome::Conflict => AppendEntriesResponse::Conflict,
-        Outcome::HigherVote => {
-            AppendEntriesResponse::HigherVote(decode_vote(answer.vote.as_ref().ok_or("a higher vote that is not set")?))
-        }
-        Outcome::Unspecified => return Err("an append response without a result".into()),
-    })
+/// Encodes the answer to a heartbeat. A success names no entry, so it can also stand for a later heartbeat.
+pub fn encode_append_response<E: Env>(result: &AppendResult<C<E>>) -> Response {
+    Response::Append(append_response::<E>(result))
 }
 
 /// Encodes an answer on an append stream, which names the last entry that is on disk. `awaited` says that a
 /// reader on this node waits for commits.
-pub fn encode_stream_result<E: Env>(result: &StreamAppendResult<C<E>>, awaited: bool) -> Response {
-    let response = match result {
-        Ok(upto) => encode_append_response::<E>(&AppendEntriesResponse::PartialSuccess(*upto)),
-        Err(StreamAppendError::Conflict(_)) => encode_append_response::<E>(&AppendEntriesResponse::Conflict),
-        Err(StreamAppendError::HigherVote(vote)) => {
-            encode_append_response::<E>(&AppendEntriesResponse::HigherVote(*vote))
+pub fn encode_stream_result<E: Env>(result: &AppendResult<C<E>>, awaited: bool) -> Response {
+    let mut answer = peer::AppendResponse { awaited: Some(awaited), ..append_response::<E>(result) };
+    if let Ok(upto) = result {
+        answer.set_result(Outcome::Partial);
+        answer.log_id = upto.as_ref().map(encode_log_id);
+    }
+    Response::Append(answer)
+}
+
+fn append_response<E: Env>(result: &AppendResult<C<E>>) -> peer::AppendResponse {
+    let answer = |result: Outcome| peer::AppendResponse { result: result.into(), ..peer::AppendResponse::default() };
+    match result {
+        Ok(_) => answer(Outcome::Success),
+        // The leader needs no hint, because it asks for the follower's position (`position.rs`).
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => answer(Outcome::Conflict),
+        Err(AppendError::HigherVote(vote)) => {
+            peer::AppendResponse { vote: Some(encode_vote(vote)), ..answer(Outcome::HigherVote) }
         }
-    };
-    match response {
-        Response::Append(answer) => Response::Append(peer::AppendResponse { awaited: Some(awaited), ..answer }),
-        other => other,
     }
 }
 
-/// Decodes an answer on an append stream to a request with the entries (`previous`, `last`].
-pub fn decode_stream_result<E: Env>(
+/// Decodes the answer to a request with the entries (`previous`, `last`].
+pub fn decode_append_response<E: Env>(
     response: Response,
     previous: Option<LogId>,
     last: Option<LogId>,
-) -> Result<StreamAppendResult<C<E>>, String> {
-    let response = decode_append_response::<E>(response)?;
-    if matches!(response, AppendEntriesResponse::Conflict) && previous.is_none() {
-        return Err("a conflict with nothing before the entries".into());
-    }
-    Ok(response.into_stream_result(previous, last))
+) -> Result<AppendResult<C<E>>, String> {
+    let Response::Append(answer) = response else { return Err(other("an append")) };
+    Ok(match answer.result() {
+        Outcome::Success => Ok(last),
+        Outcome::Partial => Ok(answer.log_id.as_ref().map(decode_log_id)),
+        Outcome::Conflict => {
+            let log_id = previous.ok_or("a conflict with nothing before the entries")?;
+            Err(AppendError::Conflict { log_id, hint: None })
+        }
+        Outcome::HigherVote => {
+            Err(AppendError::HigherVote(decode_vote(answer.vote.as_ref().ok_or("a higher vote that is not set")?)))
+        }
+        Outcome::Unspecified => return Err("an append response without a result".into()),
+    })
 }
 
 pub fn encode_vote_request<E: Env>(rpc: &VoteRequest<C<E>>) -> peer::VoteRequest {
     peer::VoteRequest {
         vote: Some(encode_vote(&rpc.vote)),
         last: rpc.last_log_id.as_ref().map(encode_log_id),
-        leadership_transfer: rpc.leadership_transfer,
+        leadership_transfer: rpc.leadership_transfer_from.is_some(),
     }
 }
 
-pub fn decode_vote_request<E: Env>(rpc: &peer::VoteRequest) -> Result<VoteRequest<C<E>>, CodecError> {
+/// Decodes a vote request for a node that holds the vote `own`.
+///
+/// The request of a hand-over does not name the leader that has asked for it, so it overrides the lease of any leader
+/// of an earlier term. That is safe, because no read relies on a lease.
+pub fn decode_vote_request<E: Env>(
+    rpc: &peer::VoteRequest,
+    own: Option<Vote>,
+) -> Result<VoteRequest<C<E>>, CodecError> {
     let vote = decode_vote(required(rpc.vote.as_ref(), "vote of a vote request")?);
     let mut request = VoteRequest::new(vote, rpc.last.as_ref().map(decode_log_id));
-    request.leadership_transfer = rpc.leadership_transfer;
+    request.leadership_transfer_from =
+        own.filter(|own| rpc.leadership_transfer && own.leader_id.term < vote.leader_id.term);
     Ok(request)
 }
 

@@ -4,7 +4,7 @@
 //! some twenty round trips before its first commit. Here the follower compares the two logs, and the leader answers
 //! openraft's probes from the result.
 
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use crate::env::Env;
 use crate::types::{LogId, TypeConfig};
@@ -56,10 +56,10 @@ impl Position {
     pub fn answer<E: Env>(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig<E>>,
-    ) -> Option<StreamAppendResult<TypeConfig<E>>> {
+    ) -> Option<AppendResult<TypeConfig<E>>> {
         let last = request.entries.last()?.log_id;
         if let Some(previous) = request.prev_log_id.filter(|previous| previous.index >= self.missing_from) {
-            return Some(Err(StreamAppendError::Conflict(previous)));
+            return Some(Err(AppendError::Conflict { log_id: previous, hint: None }));
         }
         let matched = self.matched?;
         if last.index <= matched.index {

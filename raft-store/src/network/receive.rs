@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::Either;
-use openraft::raft::AppendEntriesRequest;
 use prost::Message;
 use unibus_proto::peer;
 use unibus_proto::peer::raft_response::Response;
@@ -70,21 +69,12 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
 }
 
 async fn install<E: Env>(
-    Inner { raft, replica, log, .. }: &Inner<E>,
+    Inner { raft, replica, .. }: &Inner<E>,
     sender: &mut Sender<E>,
     (vote, data): (Vote, SnapshotData),
 ) -> Result<peer::RaftResponse, NetError> {
     let snapshot = Snapshot { meta: data.meta().clone(), snapshot: data.clone() };
-    let installed = async {
-        // openraft 0.10.0-alpha.37 applies old entries in place of a snapshot that waits behind unsynced ones. The
-        // answer to an empty append comes when nothing is unsynced any more.
-        let empty = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        raft.append_entries(empty).await.map_err(text)?;
-        let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(text)?;
-        // It also acknowledges a snapshot that the log already covers without waiting for the log's sync.
-        log.barrier().await.map_err(text)?;
-        Ok::<_, String>(answer)
-    };
+    let installed = raft.install_full_snapshot(vote, snapshot);
     let answer = Box::pin(sender.meanwhile(installed)).await?;
     replica.snapshots.release(data).await;
     Ok(answer.map_or_else(error_of, |answer| answer_of(Response::Snapshot(encode_vote(&answer.vote)))))

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
@@ -59,9 +59,6 @@ async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Dup
     let (report, mut reports) = mpsc::channel(1);
     spawn::<E>(read_requests::<E>(rx, to, report, gate, refused.clone(), silent.clone()));
     let requests = futures::stream::unfold(from, |mut from| async { Some((from.recv().await?, from)) });
-    // Raft reads them in its own task, which would continue if this one were dropped.
-    let (_served, dropped) = oneshot::channel::<()>();
-    let requests = requests.take_until(dropped);
     let mut answers = Box::pin(raft.stream_append(requests));
     let mut waited = 0;
     loop {
@@ -239,7 +236,7 @@ pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>,
 
 async fn answer_heartbeat<E: Env>(group: &Inner<E>, peer: NodeId, append: peer::AppendRequest) -> peer::RaftResponse {
     let gate = Gate::of(group, peer);
-    // openraft answers only after the group's earlier entries are synced, and the other groups must not wait long.
+    // openraft answers a new leader only after its vote is synced, and the other groups must not wait long.
     let wait = group.peers.transport.timing.heartbeat;
     match timeout::<E, _>(wait, handle(group, &gate, Request::Append(append), 0)).await {
         Some(answer) => answer.unwrap_or_else(error_of),
@@ -262,7 +259,7 @@ async fn locate<E: Env>(group: &Inner<E>, gate: &Gate<E>, request: peer::LocateR
     let append = Append::<E> { vote, prev_log_id: matched, entries: Vec::new(), leader_commit: None };
     gate.admit(StreamKind::Heartbeat, Some(request.sent_ms), 0, &append)?;
     let answer = group.raft.append_entries(append).await.map_err(|error| error.to_string())?;
-    Ok(match answer.is_success() {
+    Ok(match answer.is_ok() {
         true => Response::Located(peer::LocateResponse { matched: matched.as_ref().map(encode_log_id), missing_from }),
         false => encode_append_response::<E>(&answer),
     })
@@ -287,7 +284,8 @@ async fn handle<E: Env>(
         }
         Request::Locate(request) => locate(group, gate, request).await.map_or_else(error_of, answer_of),
         Request::Vote(vote) => {
-            let request = decode_vote_request::<E>(&vote).map_err(malformed)?;
+            let own = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
+            let request = decode_vote_request::<E>(&vote, own).map_err(malformed)?;
             let answer = raft.vote(request.clone()).await;
             if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
                 group.peers.note_vote(gate.peer, &request);
@@ -296,7 +294,7 @@ async fn handle<E: Env>(
         }
         Request::PreVote(_) if !group.peers.elections.held_for().is_zero() => error_of(HELD),
         Request::PreVote(vote) => {
-            let request = decode_vote_request::<E>(&vote).map_err(malformed)?;
+            let request = decode_vote_request::<E>(&vote, None).map_err(malformed)?;
             let last = request.last_log_id;
             let answer = raft.pre_vote(request).await;
             // A candidate that lacks entries of this node cannot win. So this node stands for election at

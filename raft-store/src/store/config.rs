@@ -91,9 +91,8 @@ pub struct StoreConfig {
     /// Continues each group with this node alone, after the other nodes were lost for good with whatever only
     /// they had.
     pub recover: bool,
-    /// Lets a restarted leader continue without a vote, which loses acknowledged data: a leader replicates
-    /// before its own fsync, and could append another entry under a log id that followers already hold.
-    /// Exists only to test the checkers.
+    /// Lets a restarted leader stand for election at once, before the other nodes have confirmed that its
+    /// directory is no older copy. Exists only for tests.
     pub danger_enable_leader_restore: bool,
 }
 
@@ -160,8 +159,8 @@ impl StoreConfig {
             // for an answer, which must end before the next heartbeat.
             enable_heartbeat: false,
             heartbeat_interval: millis(self.raft.heartbeat * 9 / 10),
-            // A follower that has just answered entries needs no heartbeat. Even if delayed by a tick, the
-            // next one comes well before an election.
+            // A follower that has just answered entries needs no heartbeat. The next one still comes well
+            // before an election.
             heartbeat_min_interval: Some(millis(self.raft.heartbeat * 2 / 5)),
             election_timeout_min: millis(self.raft.election_min),
             election_timeout_max: millis(self.raft.election_max),
