@@ -4,32 +4,21 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::rc::Rc;
 
-use crate::dev::{Dev, environment, node, until};
-use unibus_broker::commands::dev::loopback::Ports;
+use crate::dev::{Dev, Home, SHARDS, until};
 use unibus_client::proto::backup::BackupDir;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
 
-/// Writes a `cluster.toml` with three nodes on this machine.
-fn list_new_hosts(home: &Path) {
-    let host = |(number, Ports { peer, client, admin }): (u32, Ports)| {
-        format!(
-            "[[node]]\nname = \"n{number}\"\nhost = \"127.0.0.1\"\ndata_dir = \"data\"\n\
-             peer_port = {peer}\nclient_port = {client}\nadmin_port = {admin}\n"
-        )
-    };
-    let hosts: String = (1..).zip(Ports::free(3).unwrap()).map(host).collect();
-    fs::write(home.join("cluster.toml"), hosts).unwrap();
-}
+/// Number of shards of the backups in `kept`.
+const KEPT_SHARDS: u32 = 8;
 
 /// New nodes on this machine that continue from the backup in `kept`, with the identity of its admin.
-fn restored(kept: &Path) -> Dev {
-    let home = Rc::new(tempfile::tempdir().unwrap());
-    list_new_hosts(home.path());
-    let restore = environment(&mut Command::new(node()), home.path())
+fn restored(kept: &Path, nodes: u64, shards: u32) -> Dev {
+    let home = Home::new();
+    home.list_hosts(nodes, shards);
+    let restore = home
+        .command("unibus-node")
         .args(["restore", "-", "--hosts", "cluster.toml", "--out", "dev"])
         .stdin(File::open(kept.join("backup.tar")).unwrap())
         .output()
@@ -47,7 +36,7 @@ fn numbers(from: u32, to: u32) -> String {
 }
 
 fn has_everything(kept: &Path) {
-    let dev = restored(kept);
+    let dev = restored(kept, 3, KEPT_SHARDS);
     fs::copy(kept.join("recovery.key"), dev.home.path().join("recovery.key")).unwrap();
     dev.ok("unibusctl key backup restore < recovery.key");
     assert_eq!(dev.read("c.plain"), numbers(1, 200));
@@ -206,20 +195,19 @@ fn backups_of_earlier_releases_are_restored() {
 #[test]
 fn a_named_producer_stores_nothing_twice_after_a_restore() {
     let publish = "seq 1 200 | unibusctl pub c.plain --lines --producer seqs";
-    let lost = Dev::start();
+    let lost = Dev::single();
     lost.ok(&format!("unibusctl room create c.plain --plaintext && {publish}"));
     lost.ok("unibusctl backup create - > backup.tar && cp */admin.identity .");
-    let home = lost.home.clone();
-    drop(lost);
+    let home = lost.stop();
 
-    let again = restored(home.path()).sh(publish);
+    let again = restored(home.path(), 1, SHARDS).sh(publish);
 
     assert!(String::from_utf8_lossy(&again.stderr).contains("0 stored now, 200 known already"), "{again:?}");
 }
 
 #[test]
 fn only_damaged_files_that_a_backup_needs_are_reported() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("mkdir -p backups/files && echo foreign >backups/files/$(echo foreign | sha256sum | cut -c1-64)");
     let said = dev.fails("unibusctl backup create backups", &[0]);
     assert!(!said.contains("warning"), "{said}");
@@ -251,8 +239,8 @@ fn a_backup_succeeds_although_a_file_of_rows_is_damaged_on_the_nodes() {
 
 #[test]
 fn a_restored_node_does_not_start_before_its_data_is_moved_into_place() {
-    let dev = Dev::start();
-    list_new_hosts(dev.home.path());
+    let dev = Dev::single();
+    dev.list_hosts(3, SHARDS);
     // The line number gives each node a directory of its own.
     dev.ok(r#"awk -v to="$PWD/data" '/^data_dir/ { $3 = "\"" to NR "\"" } 1' cluster.toml >absolute.toml"#);
     dev.ok("unibusctl backup create saved && unibus-node restore saved --hosts absolute.toml --out again");
@@ -261,12 +249,12 @@ fn a_restored_node_does_not_start_before_its_data_is_moved_into_place() {
     let said = dev.fails(start, &[1]);
     assert!(said.contains("found its restored data in again/n1/restored"), "{said}");
 
-    dev.ok(&format!("mv -T again/n1/restored data4 && {start}"));
+    dev.ok(&format!("mv -T again/n1/restored data5 && {start}"));
 }
 
 #[test]
 fn the_dry_run_of_a_restore_finds_a_flipped_byte_in_a_segment() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("unibusctl room create c.plain --plaintext && unibusctl pub c.plain needle");
     dev.ok("unibusctl backup create backups && unibus-node restore backups --dry-run");
     let segment = dev.ok("grep -l needle backups/files/*");
@@ -284,16 +272,14 @@ fn the_dry_run_of_a_restore_finds_a_flipped_byte_in_a_segment() {
 
 #[test]
 fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_removed() {
-    let lost = Dev::start();
+    let lost = Dev::single();
     lost.ok("unibusctl identity new bob --out . && unibusctl user add bob --key bob.pub");
     lost.ok("unibusctl room create team && unibusctl room member add team bob && unibusctl pub team kept");
     lost.ok("unibusctl backup create saved");
     lost.ok("unibusctl room member remove team bob --yes && unibusctl pub team lost");
     let home = lost.stop();
-    list_new_hosts(home.path());
-    let mut restore = Command::new(node());
-    restore.args(["restore", "saved", "--hosts", "cluster.toml", "--out", "again"]);
-    assert!(environment(&mut restore, home.path()).output().unwrap().status.success());
+    home.list_hosts(1, SHARDS);
+    home.ok("unibus-node restore saved --hosts cluster.toml --out again");
     fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
     let dev = Dev::start_in(home, "again");
     dev.ok("unibusctl profile use dev-2");
@@ -324,13 +310,7 @@ fn back_up_before_a_firing(dev: &Dev) -> String {
 
 #[test]
 fn running_programs_take_a_repeated_firing_and_accepted_values_after_a_restore() {
-    // The running programs find the restored nodes only at the same addresses, which this process has to reserve.
-    let home = Rc::new(tempfile::tempdir().unwrap());
-    list_new_hosts(home.path());
-    let mut plan = Command::new(node());
-    plan.args(["plan", "cluster.toml", "--out", "dev"]);
-    assert!(environment(&mut plan, home.path()).output().unwrap().status.success());
-    let lost = Dev::start_in(home, "dev");
+    let lost = Dev::start();
     let room = back_up_before_a_firing(&lost);
     lost.ok(&format!("unibusctl kv put {room} limit new"));
     let follow = |command: &str, log: &str| lost.ok(&format!("timeout 300 unibusctl {command} >{log} 2>&1 & echo $!"));
@@ -347,10 +327,8 @@ fn running_programs_take_a_repeated_firing_and_accepted_values_after_a_restore()
     shows("keys", "limit\tnew", 1);
 
     let home = lost.stop();
-    let mut restore = Command::new(node());
-    restore.args(["restore", "saved", "--hosts", "cluster.toml", "--ca", "dev/ca", "--out", "again"]);
-    let output = environment(&mut restore, home.path()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    // The running programs find the restored nodes only at the same addresses.
+    home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
     fs::copy(path.join("dev/admin.identity"), path.join("again/admin.identity")).unwrap();
     let dev = Dev::start_in(home, "again");
 
@@ -364,7 +342,7 @@ fn running_programs_take_a_repeated_firing_and_accepted_values_after_a_restore()
 
 #[test]
 fn a_removed_encrypted_room_comes_back_for_its_members_and_omissions_are_counted() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     for user in ["bob", "carol"] {
         dev.ok(&format!("unibusctl identity new {user} --out . && unibusctl user add {user} --key {user}.pub"));
     }

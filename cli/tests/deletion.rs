@@ -40,10 +40,10 @@ fn a_backup_lacks_what_was_deleted_and_a_wait_names_the_node_that_is_down() {
     for room in ["purged", "removed", "expired"] {
         dev.ok(&format!("unibusctl room create {room} --plaintext; unibusctl pub {room} stays-{room}"));
     }
-    // A new cluster needs a moment to reach its feature level, and this command waits for that.
     dev.ok("unibusctl room purge purged --before earliest --wait --yes");
     dev.ok("unibusctl pub purged secret-purged; unibusctl pub removed secret-removed");
-    dev.ok("unibusctl pub expired secret-expired --ttl 1s; unibusctl room purge purged --before latest --yes; sleep 2");
+    dev.ok("unibusctl pub expired secret-expired --ttl 1s; unibusctl room purge purged --before latest --yes");
+    until("the message has expired", || dev.read("expired") == "stays-expired");
     dev.ok("unibusctl backup create saved");
     assert_eq!(dev.ok("grep -rhao 'secret-\\(purged\\|removed\\|expired\\)' saved"), "secret-removed\n");
     assert_ne!(files_with(&dev, "saved", "stays-expired"), "");

@@ -2,16 +2,15 @@
 
 use std::fs;
 use std::process::Command;
-use std::rc::Rc;
 
 use unibus_proto::version::{VERSION, is_unoptimised};
 
-use crate::dev::{Dev, environment, node};
+use crate::dev::{Dev, Home, environment, node};
 
 #[test]
 fn demo_reads_a_first_message_and_prints_commands_that_work() {
-    let home = Rc::new(tempfile::tempdir().unwrap());
-    let demo = Dev::start_command(Command::new(node()), "demo", home, "my cluster");
+    let home = Home::new();
+    let demo = Dev::start_interactive(Command::new(node()), "demo", home, "my cluster");
     let said = demo.said();
     let read = said.split("$ unibusctl sub hello").nth(1).expect("it reads the room");
     assert!(read.contains("admin\ta first message"), "{said}");
@@ -23,7 +22,7 @@ fn demo_reads_a_first_message_and_prints_commands_that_work() {
 
     assert!(said.contains("in a browser:\n  unibusctl console\n"), "{said}");
 
-    let again = Dev::start_command(Command::new(node()), "demo", demo.stop(), "my cluster");
+    let again = Dev::start_interactive(Command::new(node()), "demo", demo.stop(), "my cluster");
     assert_eq!(again.said().matches("admin\ta first message").count(), 2, "{}", again.said());
 }
 
@@ -40,7 +39,7 @@ fn demo_works_on_a_loopback_interface_with_small_packets() {
 
     let mut program = isolated();
     program.arg(node());
-    let demo = Dev::start_command(program, "demo", Rc::new(tempfile::tempdir().unwrap()), "dev");
+    let demo = Dev::start_interactive(program, "demo --nodes 2", Home::new(), "dev");
     assert!(demo.said().contains("admin\ta first message"), "{}", demo.said());
 }
 
@@ -70,7 +69,7 @@ fn both_programs_name_their_version_and_commit() {
 
 #[test]
 fn bench_names_the_programs_that_are_not_optimised() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let said = dev.fails("unibusctl bench publish --count 10 --json", &[0]);
     for program in ["unibusctl", "n1", "n2", "n3"] {
         assert_eq!(said.contains(&format!("{program} {VERSION}")), is_unoptimised(VERSION), "{said}");

@@ -1,13 +1,9 @@
 //! Real nodes whose hosts change: new addresses, commands under sudo, and the keys of unibus 0.9.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::Output;
 
-use tempfile::TempDir;
-use unibus_broker::commands::dev::loopback::Ports;
-
-use crate::dev::{self, environment, until};
+use crate::dev::{Home, NodeProcess, until};
 use crate::node::Node;
 
 /// The user and group id of `nobody`.
@@ -15,41 +11,25 @@ const SERVICE: u32 = 65_534;
 
 /// Nodes that are started one by one from the folders of a plan.
 struct Hosts {
-    home: TempDir,
-    running: BTreeMap<usize, Child>,
+    running: BTreeMap<usize, NodeProcess>,
+    home: Home,
 }
 
 impl Hosts {
     fn plan(count: u64) -> Self {
-        let hosts = Self { home: tempfile::tempdir().unwrap(), running: BTreeMap::new() };
-        let entry = |(number, ports): (usize, Ports)| {
-            format!(
-                "[[node]]\nname = 'n{number}'\nhost = '127.0.0.1'\npeer_port = {}\nclient_port = {}\nadmin_port = {}\n\
-                 data_dir = 'data'\n",
-                ports.peer, ports.client, ports.admin
-            )
-        };
-        let entries: Vec<String> = (1..).zip(Ports::free(count).unwrap()).map(entry).collect();
-        fs::write(hosts.home.path().join("cluster.toml"), format!("shards = 1\n{}", entries.concat())).unwrap();
-        dev::node();
-        hosts.ok("unibus-node plan cluster.toml");
-        hosts
+        let home = Home::new();
+        home.plan("plan", count, 1);
+        Self { running: BTreeMap::new(), home }
     }
 
     fn start(&mut self, numbers: &[usize]) {
         for number in numbers {
-            let log = File::create(self.home.path().join(format!("n{number}.log"))).unwrap();
-            let mut node = Command::new(dev::node());
-            environment(&mut node, self.home.path()).args(["run", "--config", &format!("plan/n{number}/node.toml")]);
-            self.running.insert(*number, node.stdin(Stdio::null()).stderr(log).spawn().unwrap());
+            self.running.insert(*number, self.home.run_node(&format!("n{number}"), &[]));
         }
     }
 
     fn stop(&mut self, numbers: &[usize]) {
-        for mut node in numbers.iter().filter_map(|number| self.running.remove(number)) {
-            node.kill().ok();
-            node.wait().ok();
-        }
+        self.running.retain(|number, _| !numbers.contains(number));
     }
 
     fn wait_for(&self, page: &str, numbers: &[usize]) {
@@ -71,8 +51,7 @@ impl Hosts {
     }
 
     fn sh(&self, script: &str) -> Output {
-        let mut shell = Command::new("bash");
-        environment(&mut shell, self.home.path()).args(["-ec", script]).stdin(Stdio::null()).output().unwrap()
+        self.home.sh(&format!("set -e; {script}"))
     }
 
     fn ok(&self, script: &str) -> String {
@@ -85,12 +64,6 @@ impl Hosts {
         let output = self.sh(script);
         assert!(!output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stderr).unwrap()
-    }
-}
-
-impl Drop for Hosts {
-    fn drop(&mut self) {
-        self.stop(&[1, 2, 3]);
     }
 }
 
@@ -181,8 +154,8 @@ fn a_user_of_unibus_0_9_is_added_by_key_and_signs_in_with_the_old_file() {
     assert!(demoted.code == Some(1) && demoted.err.contains("unibusctl user role bob member"), "{demoted:?}");
     let signed_in = node.shell(&format!(
         r#"umask 077 && echo '{OLD_FILE}' >old.json && u identity new bob --from old.json &&
-        u profile add bob --identity bob.identity --ca plan/n1/client-ca.crt \
-            $(sed -n 's/^client = "\(.*\)"/--node \1/p' plan/ca/nodes.toml) && u --profile bob room create room.bob"#
+        u profile add bob --identity bob.identity --ca dev/n1/client-ca.crt \
+            $(sed -n 's/^client = "\(.*\)"/--node \1/p' dev/ca/nodes.toml) && u --profile bob room create room.bob"#
     ));
 
     assert_eq!(signed_in.code, Some(0), "{signed_in:?}");

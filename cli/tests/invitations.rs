@@ -1,6 +1,6 @@
 //! `user invite` and `join` against real nodes. Each invited person has a home of their own.
 
-use crate::dev::Dev;
+use crate::dev::{Dev, until};
 
 /// A script that runs on the machine of an invited person.
 fn at(machine: &str, script: &str) -> String {
@@ -42,14 +42,14 @@ fn one_token_makes_a_member_who_reads_and_writes_an_encrypted_room() {
 
 #[test]
 fn a_token_that_has_ended_makes_no_user() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("unibusctl user invite bob > replaced && unibusctl user invite bob > withdrawn");
     assert!(dev.fails(&at("bob", "unibusctl join replaced"), &[4]).contains("replaced by a newer one"));
     dev.ok("unibusctl user invitation withdraw bob");
     assert!(dev.fails(&at("bob", "unibusctl join withdrawn"), &[4]).contains("withdrawn"));
-    dev.ok("unibusctl user invite bob --expires 1s > expired && sleep 2");
+    dev.ok("unibusctl user invite bob --expires 1s > expired");
+    until("it has expired", || dev.ok("unibusctl user invitation list").starts_with("bob\texpired\t"));
     assert!(dev.fails(&at("bob", "unibusctl join expired"), &[4]).contains("has expired"));
-    assert!(dev.ok("unibusctl user invitation list").starts_with("bob\texpired\t"));
     dev.fails("unibusctl user info bob", &[1]);
 
     assert!(dev.fails("unibusctl user invite admin", &[1]).contains("exists already"));

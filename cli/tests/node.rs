@@ -1,103 +1,47 @@
-//! A real node on loopback in this process, and `unibusctl` beside it.
+//! A cluster of one node, with shorthands for tests that run many `unibusctl` commands.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, Output};
 
-use tempfile::TempDir;
-use tokio::sync::oneshot;
-use unibus_broker::commands::args::AdminAdd;
-use unibus_broker::commands::dev::loopback::{LOOPBACK, Ports};
-use unibus_broker::commands::{admin_add, run};
-use unibus_broker::env::SystemRng;
-use unibus_broker::setup::plan::{self, ClusterFile, Host, Tuning};
-use unibus_broker::setup::{config, resolve};
-
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub use crate::dev::PATIENCE;
+use crate::dev::{self, Dev};
 
 /// A cluster of one node, with alice as its admin and the only profile.
-pub struct Node {
-    dir: TempDir,
-    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
-}
+pub struct Node(Dev);
 
 impl Node {
     pub fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let ports = &Ports::free(1).unwrap()[0];
-        let host = Host {
-            peer_port: ports.peer,
-            client_port: ports.client,
-            admin_port: ports.admin,
-            data_dir: "data".into(),
-            ..Host::new("n1", LOOPBACK)
-        };
-        let cluster = ClusterFile { shards: 1, node: vec![host] };
-        plan::write(&cluster, &dir.path().join("plan"), &SystemRng::default(), &Tuning::default()).unwrap();
-        let mut node = Self { dir, running: None };
-        node.resume();
-        node.ok("identity new alice");
-        let args = AdminAdd { config: node.config(), key: node.path().join("alice.pub") };
-        // The socket appears once the node runs.
-        until("alice is an admin", || block_on(admin_add::run(&args)).ok());
-        let address = format!("{LOOPBACK}:{}", ports.client);
-        node.ok(&format!("profile add dev --identity alice.identity --ca plan/n1/client-ca.crt --node {address}"));
-        node
-    }
-
-    fn config(&self) -> std::path::PathBuf {
-        self.path().join("plan/n1/node.toml")
+        Self(Dev::with_admin("alice"))
     }
 
     pub fn path(&self) -> &Path {
-        self.dir.path()
+        self.0.path()
     }
 
-    /// Starts the node again.
+    /// Starts the node again, and waits until it is ready.
     pub fn resume(&mut self) {
-        let path = self.config();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let running = std::thread::spawn(move || {
-            let resolved = resolve::resolve(&path, &config::load(&path, &[]).unwrap()).unwrap();
-            block_on(run::run(resolved, async { drop(stopped.await) })).unwrap();
-        });
-        self.running = Some((stop, running));
+        self.0.control("start n1");
     }
 
     /// Stops the node, and with it the quorum.
     pub fn stop(&mut self) {
-        let Some((stop, running)) = self.running.take() else { return };
-        drop(stop);
-        running.join().unwrap();
+        self.0.control("stop n1");
     }
 
     pub fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
-        let ctl = Path::new(env!("CARGO_BIN_EXE_unibusctl")).parent().unwrap();
-        command
-            .env("PATH", format!("{}:{}", ctl.display(), std::env::var("PATH").unwrap_or_default()))
-            .env("HOME", self.path())
-            .env("XDG_CONFIG_HOME", self.path().join("config"))
-            .env("XDG_DATA_HOME", self.path().join("share"))
-            .env("TZ", "UTC")
-            .env_remove("UNIBUS_PROFILE")
-            .current_dir(self.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        command
+        self.0.command(program)
     }
 
     /// Runs a line in a shell in which `unibusctl` is called `u`.
     pub fn shell(&self, line: &str) -> Said {
         let script = format!("u() {{ unibusctl \"$@\"; }}; {line}");
-        Said::of(self.command("bash").args(["-c", &script]).output().unwrap())
+        Said::of(self.0.sh(&script))
     }
 
     /// Runs `unibusctl`, which must succeed.
+    #[track_caller]
     pub fn ok(&self, line: &str) -> String {
         let said = self.shell(&format!("u {line}"));
         assert_eq!(said.code, Some(0), "{line}: {}", said.err);
@@ -119,12 +63,6 @@ impl Node {
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
 /// The result of a command.
 #[derive(Debug)]
 pub struct Said {
@@ -140,15 +78,15 @@ impl Said {
     }
 }
 
+/// Waits until `look` returns a value.
+#[track_caller]
 pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let mut found = None;
+    dev::until(what, || {
+        found = look();
+        found.is_some()
+    });
+    found.unwrap()
 }
 
 /// Reads lines until one contains a word, and returns all of them.
@@ -166,8 +104,4 @@ pub fn errors_of(child: &mut Child) -> BufReader<std::process::ChildStderr> {
 
 pub fn count_lines(file: &Path) -> usize {
     fs::read_to_string(file).unwrap_or_default().lines().count()
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Runtime::new().unwrap().block_on(work)
 }

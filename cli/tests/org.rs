@@ -23,7 +23,7 @@ members = { bob = "member" }
 
 #[test]
 fn a_cluster_becomes_what_a_file_says() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("unibusctl identity new bob && unibusctl user add bob --key bob.pub && unibusctl export > users.toml");
     dev.file("wanted.toml", WANTED);
     let plan = dev.ok("unibusctl apply wanted.toml --dry-run");
@@ -64,7 +64,7 @@ fn a_cluster_becomes_what_a_file_says() {
 
 #[test]
 fn a_revoked_user_is_reinstated_only_by_name() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("unibusctl identity new bob && unibusctl user add bob --key bob.pub && unibusctl export > org.toml");
     dev.ok("unibusctl user revoke bob --yes");
     let status = || dev.ok("unibusctl user list | grep ^bob | cut -f3");

@@ -38,7 +38,7 @@ fn a_cluster_that_forbids_plaintext_is_still_checked_and_measured() {
 
 #[test]
 fn a_signed_room_works_like_any_other_and_survives_export_and_apply() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.ok("unibusctl room create releases --plaintext --sign");
     dev.ok("for run in 1 2; do seq 2 | unibusctl pub releases --lines --producer import || exit; done");
     dev.ok(

@@ -4,7 +4,7 @@ use crate::dev::Dev;
 
 #[test]
 fn a_filter_that_reaches_a_work_queue_takes_its_waiting_jobs() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok("for room in a b c; do unibusctl room create jobs.$room --retain work; done");
     dev.ok("seq 3 | unibusctl pub jobs.b --lines; unibusctl consumer put jobs.a w");
     assert_eq!(dev.ok("unibusctl consume 'jobs.>' w --until-empty --lines"), "1\n2\n3\n");
@@ -15,7 +15,7 @@ fn a_filter_that_reaches_a_work_queue_takes_its_waiting_jobs() {
 
 #[test]
 fn a_changed_line_under_a_used_id_is_named() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok("unibusctl room create log --plaintext; seq 2 | unibusctl pub log --lines --id run");
     let said = dev.fails("printf '1\\nother\\n' | unibusctl pub log --lines --id run", &[1]);
     assert!(said.contains("line 2 differs") && said.contains("another --id"), "{said}");
@@ -24,7 +24,7 @@ fn a_changed_line_under_a_used_id_is_named() {
 
 #[test]
 fn a_consumer_that_replaces_another_gets_the_waiting_jobs() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     for (room, rooms) in [("one", "one"), ("many.a", "'many.>'")] {
         dev.ok(&format!("unibusctl room create {room} --retain work; unibusctl consumer put {rooms} old"));
         dev.ok(&format!("seq 3 | unibusctl pub {room} --lines"));
@@ -35,7 +35,7 @@ fn a_consumer_that_replaces_another_gets_the_waiting_jobs() {
 
 #[test]
 fn a_consumer_that_is_created_again_gets_the_jobs_that_another_has_finished() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok(
         "unibusctl room create jobs --retain work; unibusctl consumer put jobs w; unibusctl consumer put jobs audit",
     );
@@ -49,7 +49,7 @@ fn a_consumer_that_is_created_again_gets_the_jobs_that_another_has_finished() {
 
 #[test]
 fn removing_a_filter_names_the_narrower_ones_that_go_with_it() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok("unibusctl consumer put 'd.>' w; unibusctl consumer put 'd.*' w");
     let said = dev.ok("unibusctl consumer remove 'd.>' w 2>&1");
     assert!(said.contains("consumer w of d.* was removed too"), "{said}");

@@ -1,9 +1,9 @@
 //! Tests that execute the steps that the programs print, and use the cluster after each.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-use crate::dev::{Dev, environment, until};
+use crate::dev::{Dev, Home, node, until};
 
 /// The commands in an output: each on a line of its own, indented by two spaces.
 fn printed(said: &str) -> Vec<String> {
@@ -11,21 +11,12 @@ fn printed(said: &str) -> Vec<String> {
     commands.filter(|line| line.starts_with("unibus")).map(str::to_owned).collect()
 }
 
-/// A node beside `dev`, stopped at the latest with the test.
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
-        self.0.wait().ok();
-    }
-}
-
 #[test]
 fn dev_resumes_whatever_became_of_its_admin() {
-    let dev = Dev::start();
+    let start = |home, folder| Dev::start_interactive(Command::new(node()), "dev --nodes 1 --shards 1", home, folder);
+    let dev = start(Home::new(), "dev");
     dev.ok("unibusctl device add --out laptop.identity");
-    let dev = Dev::start_in(dev.stop(), "dev");
+    let dev = start(dev.stop(), "dev");
     dev.ok("unibusctl whoami");
     assert!(!dev.said().contains("--fresh begins"), "what deletes data says so: {}", dev.said());
 
@@ -36,17 +27,17 @@ fn dev_resumes_whatever_became_of_its_admin() {
     steps.iter().for_each(|step| drop(dev.ok(step)));
     dev.ok("mkdir new && unibusctl identity new admin --out new");
     dev.ok("unibusctl --profile carol user rekey admin --key new/admin.pub --yes");
-    let dev = Dev::start_in(dev.stop(), "dev");
+    let dev = start(dev.stop(), "dev");
     assert!(dev.said().contains("holds a user key that has since been replaced"), "{}", dev.said());
     let node = dev.ok("sed -n 's/^client = \"\\(.*\\)\"/\\1/p' dev/n1/node.toml | head -n1");
     dev.ok(&format!("unibusctl profile add dev --identity new/admin.identity --ca dev/n1/client-ca.crt --node {node}"));
     dev.ok("unibusctl status");
-    let dev = Dev::start_in(dev.stop(), "dev");
+    let dev = start(dev.stop(), "dev");
     assert!(!dev.said().contains("replaced"), "{}", dev.said());
     dev.ok("unibusctl status");
 
     // A second cluster keeps the profile of the first, and prints how it is reached.
-    let other = Dev::start_in(dev.home.clone(), "other");
+    let other = start(dev.home.clone(), "other");
     let nodes = |profile: &str| dev.ok(&format!("unibusctl --profile {profile} status --json"));
     assert_ne!(nodes("dev"), nodes("dev-2"));
     assert!(other.said().contains("unibusctl --profile dev-2 status"), "{}", other.said());
@@ -89,27 +80,19 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
     dev.ok("unibusctl room create ops.log --plaintext && unibusctl pub ops.log before");
     let home = dev.stop();
     let sh = |line: &str| {
-        let output = environment(&mut Command::new("bash"), home.path()).args(["-c", line]).output().unwrap();
+        let output = home.sh(line);
         assert!(output.status.success(), "{line}: {output:?}");
         [output.stdout, output.stderr].map(|said| String::from_utf8(said).unwrap())
     };
-    let run = |node: &str| {
-        let log = fs::File::create(home.path().join(format!("{node}.log"))).unwrap();
-        let config = format!("plan/{node}/node.toml");
-        let mut program = Command::new("unibus-node");
-        // The folder is not installed, so ports and directories for a host of its own are replaced by free ones.
-        environment(&mut program, home.path()).env("UNIBUS_NODE_LISTEN_ADMIN", "127.0.0.1:0");
-        program.env("UNIBUS_NODE_DATA_DIR", "data").args(["run", "--config", &config]);
-        Node(program.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
-    };
+    // The folder is not installed, so ports and directories for a host of its own are replaced by free ones.
+    let variables = [("UNIBUS_NODE_LISTEN_ADMIN", "127.0.0.1:0"), ("UNIBUS_NODE_DATA_DIR", "data")];
+    let run = |node: &str| home.run_node(node, &variables);
     sh("ln -s dev plan");
     let [_, said] = sh("unibus-node recover --config dev/n1/node.toml --others-are-lost");
     let steps = printed(&said);
     assert_eq!(steps.len(), 6, "audit, the notice, two plans, two nodes: {said}");
     let mut nodes = vec![run("n1")];
-    until("n1 goes on alone", || {
-        environment(&mut Command::new("unibusctl"), home.path()).arg("status").output().unwrap().status.success()
-    });
+    until("n1 goes on alone", || home.sh("unibusctl status").status.success());
     for step in steps {
         if let Some(name) = step.strip_prefix("unibusctl node add ") {
             nodes.push(run(name));
@@ -125,7 +108,7 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
 
 #[test]
 fn a_folder_is_installed_by_the_steps_of_its_readme() {
-    let home = tempfile::tempdir().unwrap();
+    let home = Home::new();
     let folder = home.path().join("etc");
     fs::create_dir(home.path().join("system")).unwrap();
     // Commands that need root or systemd are recorded instead.
@@ -141,7 +124,7 @@ fn a_folder_is_installed_by_the_steps_of_its_readme() {
         sed -n '/^Without the package/,/^$/s/^  //p' etc/README.txt | sed "s|/etc/systemd/system|$PWD/system|g; s|/etc/unibus|$PWD/etc|g" > steps
         . ./steps
     "#;
-    let output = environment(&mut Command::new("bash"), home.path()).args(["-c", script]).output().unwrap();
+    let output = home.sh(script);
     assert!(output.status.success(), "{output:?}");
     let done = fs::read_to_string(home.path().join("done")).unwrap();
     for expected in

@@ -14,10 +14,9 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, ExitCode, Stdio};
-use std::rc::Rc;
 use std::sync::Arc;
 
-use dev::{Dev, environment, until};
+use dev::{Dev, Home, SHARDS, environment, until};
 use opentelemetry::Context;
 use opentelemetry::trace::{FutureExt, SpanContext, SpanId, TraceContextExt, TraceFlags, TraceId, TraceState};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
@@ -88,7 +87,9 @@ fn main() -> ExitCode {
     program
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collect(received.clone())))
         .env("OTEL_BSP_SCHEDULE_DELAY", "200");
-    let dev = Dev::start_program(program, Rc::new(tempfile::tempdir().unwrap()), "dev");
+    let home = Home::new();
+    home.plan("dev", 3, SHARDS);
+    let dev = Dev::start_program(program, home, "dev");
     let spans = |trace: &str| -> Vec<(String, Span)> {
         let is_of = |span: &Span| span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect::<String>() == trace;
         received.lock().iter().filter(|(_, span)| is_of(span)).cloned().collect()

@@ -10,7 +10,7 @@ fn add_bob(node: &Node) {
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
     node.ok("profile use dev && u identity new bob && u user add bob --key bob.pub");
-    node.ok(&format!("profile add bob --identity bob.identity --ca plan/n1/client-ca.crt --node {address}"));
+    node.ok(&format!("profile add bob --identity bob.identity --ca dev/n1/client-ca.crt --node {address}"));
 }
 
 fn object(node: &Node, command: &str) -> Value {

@@ -1,6 +1,7 @@
 //! The pages of keys, locks and schedules.
 
 use super::http::{Console, Form, between, unescape};
+use crate::live::bus::connect;
 use crate::node::{Node, until};
 
 const KEYS: &str = "rooms/shop/keys";
@@ -87,10 +88,12 @@ fn lists_are_paged_locks_are_broken_and_no_bodies_hides_all_values() {
     let node = Node::start();
     node.ok("room create shop");
     let console = Console::start(&node, &[]);
-    let create = console.form(KEYS, "key-create");
-    for number in 0..=100 {
-        console.submit(&create, &[("key", &format!("k{number:03}")), ("value", "s3cret")]).done();
-    }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let state = connect(&node).await.state("shop").await.unwrap();
+        for number in 0..=100 {
+            state.put(&format!("k{number:03}"), "s3cret").await.unwrap();
+        }
+    });
     let first = console.page(KEYS);
     assert!(first.contains(">k099<") && !first.contains(">k100<") && first.contains("keys?after=k099"), "{first}");
     let second = console.page(&format!("{KEYS}?after=k099"));

@@ -129,7 +129,7 @@ fn add_person(node: &Node, name: &str) {
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     node.ok(&format!("identity new {name} && u user add {name} --key {name}.pub"));
     let address = &profile["nodes"][0];
-    node.ok(&format!("profile add {name} --identity {name}.identity --ca plan/n1/client-ca.crt --node {address}"));
+    node.ok(&format!("profile add {name} --identity {name}.identity --ca dev/n1/client-ca.crt --node {address}"));
 }
 
 #[test]

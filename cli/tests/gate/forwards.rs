@@ -179,9 +179,6 @@ fn a_file_is_posted_by_name_and_size() {
 #[test]
 fn a_room_that_is_created_again_is_posted_from_its_first_message_with_other_ids() {
     let node = node_with_room();
-    // A cluster knows consumers over filters once it can remove rooms.
-    node.ok("room create ops.old");
-    until("rooms can be removed", || (node.shell("u room remove ops.old --yes").code == Some(0)).then_some(()));
     let receiver = Receiver::start(&[]);
     let mut gate = forwarding(&node, &receiver.forward("body"));
     let replace_room = |text: &str| {

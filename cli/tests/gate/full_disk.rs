@@ -33,10 +33,8 @@ fn a_gate_recovers_when_its_disk_takes_writes_again() {
 fn a_stored_message_is_not_reported_as_refused_when_the_disk_fails() {
     let node = Node::start();
     node.ok("room create ops.log --plaintext");
-    // Waits until the new cluster knows message ids; before that, it takes only 64 keys.
-    node.ok("pub ops.log first --id first");
     let gate = Gate::start(&node, "");
-    let accepted = AtomicUsize::new(1);
+    let accepted = AtomicUsize::new(0);
 
     std::thread::scope(|scope| {
         for worker in 0..16 {

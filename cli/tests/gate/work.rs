@@ -64,7 +64,7 @@ fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
     node.ok("consumer put ops.jobs w --from earliest");
     node.ok("pub ops.jobs secret");
     // The only copy of the message's key is in this key store.
-    std::fs::remove_dir_all(node.path().join("share/unibus/keys")).unwrap();
+    std::fs::remove_dir_all(node.path().join("data/unibus/keys")).unwrap();
     let gate = Gate::start(&node, "");
     let consumer = "/rooms/ops.jobs/consumers/w";
     assert_eq!(gate.post(&format!("{consumer}/fetch"), "").json(200)["messages"], serde_json::json!([]));

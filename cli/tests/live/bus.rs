@@ -1,7 +1,7 @@
 //! The front door of the SDK against a real node.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -63,11 +63,13 @@ fn after_its_time_to_live_a_sealed_message_is_gone() {
     let node = Node::start();
     node.ok("room create team.secrets --share-history");
     node.ok("pub team.secrets first");
-    node.ok("pub team.secrets brief --ttl 8s");
+    let begun = Instant::now();
+    node.ok("pub team.secrets brief --ttl 3s");
     node.ok("pub team.secrets last");
     let read = || node.ok("sub team.secrets --from earliest --until-end --raw");
-    assert_eq!(read(), "firstbrieflast");
-    until("the message is gone", || (read() == "firstlast").then_some(()));
+    let left = until("the message is gone", || Some(read()).filter(|read| read != "firstbrieflast"));
+    assert_eq!(left, "firstlast");
+    assert!(begun.elapsed() >= Duration::from_secs(3), "it was readable for its time to live");
     node.ok("room create live.cpu --plaintext --ephemeral");
     let refused = node.shell("u pub live.cpu now --ttl 8s");
     assert!(refused.code == Some(1) && refused.err.contains("ephemeral"), "{refused:?}");
@@ -92,7 +94,9 @@ fn a_run_goes_on_after_messages_that_were_sealed_anew() {
 
 /// Publishes two messages, the second of them first sealed for the members before a change, and returns the run.
 async fn publish_while_members_change(node: &Node, room: &str, name: Option<&str>) -> ResumePoint {
-    let bus = connect(node).await.keys_in(node.path().join("share/unibus/keys"));
+    let bus = connect(node).await.keys_in(node.path().join("data/unibus/keys"));
+    // A program knows of its own changes, so another program makes this one.
+    let other = connect(node).await.keys_in_memory();
     let publisher = bus.publisher_with(room, |publisher| match name {
         Some(name) => publisher.named(name),
         None => publisher.kept(PRODUCER_LIFETIME),
@@ -101,7 +105,7 @@ async fn publish_while_members_change(node: &Node, room: &str, name: Option<&str
     publisher.send("one\n").await.unwrap();
     let retention = Some(RoomRetention { max_age_ms: 7 * 24 * 3_600_000, ..RoomRetention::default() });
     let subject: Subject = room.parse().unwrap();
-    bus.client().update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await.unwrap();
+    other.client().update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await.unwrap();
     publisher.send("two\n").await.unwrap();
     let last = bus.client().look_back(&subject, |_| true).await.unwrap().unwrap();
     assert!(last.number > 2, "nothing was refused: {last:?}");

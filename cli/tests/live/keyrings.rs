@@ -13,7 +13,7 @@ fn json(node: &Node, line: &str) -> Value {
 /// Adds a profile for the identity file NAME.identity.
 pub fn add_profile(node: &Node, name: &str) {
     let address = &json(node, "profile show dev")["nodes"][0];
-    node.ok(&format!("profile add {name} --identity {name}.identity --ca plan/n1/client-ca.crt --node {address}"));
+    node.ok(&format!("profile add {name} --identity {name}.identity --ca dev/n1/client-ca.crt --node {address}"));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `unibusctl` at a real node, in pipes and scripts as people write them.
 
-mod bus;
+pub mod bus;
 mod consume;
 mod credentials;
 mod erased;

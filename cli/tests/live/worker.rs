@@ -19,7 +19,7 @@ async fn connect(node: &Node) -> Unibus {
     let profile = Profile::load(&node.path().join("config/unibus/profiles/dev.json")).unwrap();
     let identity = Identity::load(&profile.identity).unwrap();
     let bus = Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap();
-    bus.keys_in(node.path().join("share/unibus/keys"))
+    bus.keys_in(node.path().join("data/unibus/keys"))
 }
 
 /// Starts a node with these jobs in the encrypted room `ops.jobs`, and with the consumer `w`.
