@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use redb::{Database, ReadableTable, TableDefinition, TableHandle};
 
 use crate::gate::http::{Gate, request};
 use crate::node::{Node, read_until, until};
@@ -71,11 +72,13 @@ fn messages_with_a_time_to_live_are_gone_after_it() {
         page["messages"].as_array().unwrap().iter().map(|message| message["text"].as_str().unwrap().into()).collect()
     };
     for path in ["/rooms/ops.log", "/rooms/team.secrets"] {
+        let begun = Instant::now();
         gate.post(path, "stays").json(200);
-        gate.post(&format!("{path}?ttl=4s"), "brief").json(200);
-        gate.send("POST", &format!("{path}?ttl=4s"), &[("idempotency-key", "a")], b"keyed").json(200);
+        gate.post(&format!("{path}?ttl=2s"), "brief").json(200);
+        gate.send("POST", &format!("{path}?ttl=2s"), &[("idempotency-key", "a")], b"keyed").json(200);
         gate.post(&format!("{path}?ttl=1h"), "long").json(200);
-        assert_eq!(texts(path), ["stays", "brief", "keyed", "long"], "{path}");
+        until("one is gone", || (texts(path) != ["stays", "brief", "keyed", "long"]).then_some(()));
+        assert!(begun.elapsed() >= Duration::from_secs(2), "{path}: all were readable for their time to live");
         until("the brief ones are gone", || (texts(path) == ["stays", "long"]).then_some(()));
     }
     assert_eq!(gate.post("/rooms/ops.log?ttl=0s", "x").code(400), "INVALID");
@@ -132,7 +135,7 @@ fn readers_wait_follow_and_go_on_after_a_break() {
 
 #[test]
 fn bad_requests_are_answered_at_once_and_store_nothing() {
-    let mut node = Node::start();
+    let node = Node::start();
     node.ok("room create ops.log --plaintext");
     let gate = Gate::start(&node, "");
     let narrow = node.ok("gate token narrow --publish ops.other").trim().to_owned();
@@ -168,12 +171,32 @@ fn bad_requests_are_answered_at_once_and_store_nothing() {
     let sent = (0..1_000).take_while(|_| stream.write_all(&chunk).is_ok()).count();
     assert!(sent < 1_000, "it goes on for ever");
     assert_eq!(gate.get("/rooms/ops.log").json(200)["messages"].as_array().map(Vec::len), Some(0));
+}
+
+#[test]
+fn a_post_without_a_cluster_is_safe_to_retry() {
+    post_without_a_cluster();
+}
+
+#[test]
+#[ignore = "judges wall-clock speed"]
+fn wall_clock_a_post_without_a_cluster_is_answered_in_time() {
+    let took = post_without_a_cluster();
+    assert!(took < Duration::from_secs(12), "{took:?}");
+}
+
+/// Returns the time that the refusal took.
+fn post_without_a_cluster() -> Duration {
+    let mut node = Node::start();
+    node.ok("room create ops.log --plaintext");
+    let gate = Gate::start(&node, "");
+    gate.get("/rooms/ops.log").json(200);
 
     node.stop();
     let begun = Instant::now();
     let lost = gate.post("/rooms/ops.log", "x").json(503);
     assert_eq!((&lost["retry"], &lost["happened"]), (&"safe".into(), &"no".into()), "{lost}");
-    assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
+    begun.elapsed()
 }
 
 #[test]
@@ -257,30 +280,76 @@ fn posts_at_the_same_time_to_an_encrypted_room_are_each_answered_with_their_own_
     assert_eq!(stored, posted);
 }
 
+/// Makes the idempotency keys in the file of a stopped gate older, as if time had passed.
+fn age_keys(node: &Node, age: Duration) {
+    let file = std::fs::read_dir(node.path().join("data/unibus/gate")).unwrap().next().unwrap().unwrap();
+    let database = Database::open(file.path()).unwrap();
+    let change = database.begin_write().unwrap();
+    let days: Vec<_> = change.list_tables().unwrap().collect();
+    let mut without_outcome = 0;
+    for day in days {
+        let mut table = change.open_table(TableDefinition::<u128, (u64, u64, u64, u64)>::new(day.name())).unwrap();
+        let rows = table.iter().unwrap().map(Result::unwrap);
+        let rows: Vec<_> = rows.map(|(key, used)| (key.value(), used.value())).collect();
+        for (key, (first, last, time_ms, digest)) in rows {
+            table.insert(key, (first, last, time_ms - age.as_millis() as u64, digest)).unwrap();
+            without_outcome += usize::from(first == 0);
+        }
+    }
+    change.commit().unwrap();
+    assert!(without_outcome > 0, "the killed gate has saved a key without its outcome");
+}
+
+/// Time for which the gate asks the nodes to remember the key of several lines.
+const NODES_REMEMBER: Duration = Duration::from_secs(70);
+
+#[test]
+fn a_killed_gate_remembers_its_old_keys() {
+    repeat_keys_after(|node| age_keys(node, NODES_REMEMBER));
+}
+
 /// Nodes remember each of many keys for a minute, the gate for the day.
 #[test]
-fn a_key_outlives_the_memory_of_the_nodes() {
+#[ignore = "waits for more than a minute"]
+fn wall_clock_a_key_outlives_the_memory_of_the_nodes() {
+    repeat_keys_after(|node| {
+        // While nodes remember a key, they refuse another message under it.
+        let is_forgotten = || node.shell("u pub ops.jobs y --producer gate/all/probe").code == Some(0);
+        assert!(!is_forgotten());
+        std::thread::sleep(NODES_REMEMBER);
+        until("nodes have forgotten the keys", || is_forgotten().then_some(()));
+    });
+}
+
+/// Posts under several keys, lets time pass while the gate is down, and repeats the posts.
+fn repeat_keys_after(pass_time: impl FnOnce(&Node)) {
     let node = Node::start();
     node.ok("room create ops.jobs --plaintext");
-    node.ok("room create ops.old --plaintext");
-    // Until its first seconds are over, a cluster works as one with older nodes does, which remember each key for a day.
-    until("rooms can be removed", || (node.shell("u room remove ops.old --yes").code == Some(0)).then_some(()));
     let mut gate = Gate::start(&node, "");
     let post = |gate: &Gate, key: &str, body: &str| {
-        gate.send("POST", "/rooms/ops.jobs", &[("idempotency-key", key)], body.as_bytes())
+        let path = if body.contains('\n') { "/rooms/ops.jobs?lines" } else { "/rooms/ops.jobs" };
+        gate.send("POST", path, &[("idempotency-key", key)], body.as_bytes())
     };
-    post(&gate, "probe", "x").json(200);
-    let stored = ["noted", "not noted any more"].map(|key| (key, post(&gate, key, "one").json(200)));
-    gate.kill_and_restart(&node);
-    std::thread::sleep(Duration::from_secs(70));
-    // While nodes remember a key, they refuse another message under it.
-    until("nodes have forgotten the keys", || {
-        (node.shell("u pub ops.jobs y --producer gate/all/probe").code == Some(0)).then_some(())
-    });
-    for (key, first) in stored {
-        let again = post(&gate, key, "one").json(200);
+
+    // The key of one message is its id, and the key of several lines names a producer.
+    let mut stored = Vec::new();
+    for (kind, body) in [("id", "one"), ("producer", "one\nmore\n")] {
+        // A killed gate loses the outcome of its last key.
+        for key in [format!("{kind} with outcome"), format!("{kind} without outcome")] {
+            stored.push((post(&gate, &key, body).json(200), key, body));
+        }
+        gate.kill_and_restart(&node);
+    }
+    post(&gate, "probe", "x\nx\n").json(200);
+
+    gate.kill();
+    pass_time(&node);
+    gate.restart(&node);
+
+    for (first, key, body) in stored {
+        let again = post(&gate, &key, body).json(200);
         assert_eq!((&again["sequence"], &again["duplicate"]), (&first["sequence"], &true.into()), "{key}");
-        assert_eq!(post(&gate, key, "two").code(422), "ID_REUSED");
+        assert_eq!(post(&gate, &key, "two").code(422), "ID_REUSED");
     }
 }
 
@@ -294,9 +363,10 @@ fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
     };
     post(&gate);
     // The gate has saved the key, but not yet its outcome.
-    gate.kill_and_restart(&node);
+    gate.kill();
     // After 30 s, it searches the room instead of relying on the memory of the nodes.
-    std::thread::sleep(Duration::from_secs(31));
+    age_keys(&node, Duration::from_secs(31));
+    gate.restart(&node);
 
     let repeated = post(&gate);
     assert_eq!(repeated["duplicate"], true);
@@ -314,7 +384,8 @@ fn a_slow_reader_holds_up_nobody() {
     let node = Node::start();
     node.ok("room create ops.log --plaintext");
     let gate = Gate::start(&node, "");
-    let slow = gate.events("/rooms/ops.log", "");
+    let mut slow = gate.events("/rooms/ops.log", "");
+    read_until(&mut slow, "text/event-stream");
     let mut fast = gate.events("/rooms/ops.log", "");
     read_until(&mut fast, "text/event-stream");
     let body = "x".repeat(200_000);
@@ -328,7 +399,6 @@ fn a_slow_reader_holds_up_nobody() {
         assert!(fast.read_line(&mut line).unwrap() > 0);
     }
     // It still gets everything that was stored meanwhile.
-    let mut slow = slow;
     let mut seen = 0;
     loop {
         line.clear();

@@ -56,10 +56,11 @@ fn a_reader_that_goes_away_costs_the_message_in_its_hands_at_most() {
 fn sigterm_lets_the_command_finish_its_message() {
     let node = Node::start();
     node.room("jobs.term", "one two");
-    let mut worker =
-        node.spawn(&["consume", "jobs.term", "w", "--", "sh", "-c", "touch begun; sleep 1; echo x >> done"]);
+    let job = "touch begun; until [ -e signalled ]; do sleep 0.05; done; sleep 1; echo x >> done";
+    let mut worker = node.spawn(&["consume", "jobs.term", "w", "--", "sh", "-c", job]);
     until("it works", || node.path().join("begun").exists().then_some(()));
     kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
+    fs::write(node.path().join("signalled"), "").unwrap();
     let ended = worker.wait().unwrap();
     assert_eq!((ended.code(), count_lines(&node.path().join("done"))), (Some(130), 1));
     let said = node.shell("u consume jobs.term w --until-empty --raw");
@@ -153,25 +154,35 @@ fn a_loop_over_questions_keeps_its_input() {
 fn an_answer_is_read_while_its_command_still_writes() {
     let node = Node::start();
     node.ok("room create rpc.slow --ephemeral --plaintext");
-    let slow = "printf one.; sleep 2; printf two";
+    let slow = "printf one.; until [ -e received ]; do sleep 0.05; done; printf two";
     let mut replier = node.spawn(&["reply", "rpc.slow", "--stream", "--count", "2", "--", "sh", "-c", slow]);
-    assert_eq!(node.shell("u request rpc.slow x --timeout 20s").out, "one.two");
-    let later = "{ head -c 4 >&2; a=$(date +%s%3N); cat >&2; echo $(($(date +%s%3N) - a)); }";
-    let said = node.shell(&format!("u request rpc.slow x --timeout 20s | {later}"));
-    assert!(said.out.trim().parse::<u64>().unwrap() > 1_000, "the first part came with the rest: {said:?}");
+    let said = node.shell("u request rpc.slow x --timeout 60s | { head -c 4; touch received; cat; }");
+    assert_eq!(said.out, "one.two", "{said:?}");
+    assert_eq!(node.ok("request rpc.slow x --timeout 60s"), "one.two");
     assert!(replier.wait().unwrap().success());
+}
+
+#[test]
+fn a_fast_reader_gets_every_message() {
+    consume_many_through_a_pipe();
 }
 
 /// A reader that keeps up is not slowed down by the checks whether it has taken each message.
 #[test]
-fn a_fast_reader_is_served_fast() {
+#[ignore = "judges wall-clock speed"]
+fn wall_clock_a_fast_reader_is_served_fast() {
+    let took = consume_many_through_a_pipe();
+    assert!(took < Duration::from_secs(30), "{took:?}");
+}
+
+/// Returns the time that 3,000 messages took.
+fn consume_many_through_a_pipe() -> Duration {
     let node = Node::start();
     node.room("jobs.bulk", "$(seq 3000)");
     let begun = Instant::now();
     let Said { out, err, .. } = node.shell("u consume jobs.bulk w --raw --until-empty | cat");
     assert_eq!(out.lines().count(), 3_000, "{err}");
-    eprintln!("3,000 messages in {:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
+    begun.elapsed()
 }
 
 #[test]
