@@ -10,6 +10,7 @@ mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]
 mod forms;
 mod gate;
+mod harm;
 mod hosts;
 mod invitations;
 mod live;

@@ -1,0 +1,74 @@
+//! A mistaken or refused command neither deletes messages nor prints a secret.
+
+use crate::dev::{Dev, until};
+
+#[test]
+fn a_refused_upload_pushes_nothing_out() {
+    let dev = Dev::single();
+    dev.ok(
+        "unibusctl room create harm.files --retain-bytes 10MiB; head -c 9M /dev/urandom >fits; truncate -s 11M large",
+    );
+    let id = dev.ok("cat fits | unibusctl blob put harm.files - --name fits | cut -f1");
+
+    for upload in ["unibusctl blob put harm.files large", "cat large | unibusctl blob put harm.files - --name large"] {
+        let said = dev.fails(upload, &[1]);
+        assert!(said.contains("QUOTA_EXCEEDED") && said.contains("nothing was stored"), "{said}");
+    }
+
+    dev.ok(&format!("unibusctl blob get {} --out - | cmp - fits", id.trim()));
+}
+
+#[test]
+fn only_a_user_who_may_purge_deletes_jobs_by_skipping_them() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl service new harm-viewer; unibusctl room create harm.jobs --retain work --plaintext");
+    dev.ok("unibusctl room member add harm.jobs harm-viewer --role reader; seq 3 | unibusctl pub harm.jobs --lines");
+
+    let viewer = "UNIBUS_CREDENTIALS_FILE=harm-viewer.credentials unibusctl";
+    dev.ok(&format!("{viewer} consumer put harm.jobs peek --from latest"));
+    let kept = || dev.sh("unibusctl sub harm.jobs --from earliest --until-end --raw").stdout;
+    // The queue deletes in ticks, once a second.
+    dev.ok("sleep 3");
+    assert_eq!(kept(), b"1\n2\n3\n");
+
+    dev.ok("unibusctl consumer put harm.jobs own --from latest");
+    until("the jobs that an admin has skipped are deleted", || kept().is_empty());
+}
+
+#[test]
+fn a_local_time_in_an_unknown_zone_is_refused() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl room create harm.log; unibusctl pub harm.log kept");
+
+    let said = dev.fails("TZ=Europe/Berln unibusctl room purge harm.log --before '2020-01-01 12:00' --yes", &[2]);
+    assert!(said.contains("Europe/Berln"), "{said}");
+
+    dev.ok("TZ=Europe/Berln unibusctl room purge harm.log --before 2020-01-01T12:00:00+01:00 --yes");
+    assert_eq!(dev.read("harm.log").trim(), "kept");
+}
+
+#[test]
+fn a_misplaced_secret_is_not_printed() {
+    let dev = Dev::single();
+    let bundle = "unibus.credentials.v1.s3cret".to_owned() + &"A".repeat(400);
+    for command in [
+        format!("UNIBUS_PROFILE={bundle} unibusctl whoami"),
+        format!("UNIBUS_PROFILE={bundle} unibusctl whoami --help"),
+        format!("unibusctl --json --profile {bundle} whoami"),
+        format!("unibusctl {bundle}"),
+        format!("unibusctl profile add x --identity={bundle} --ca {bundle} --node localhost:1"),
+        format!("unibusctl apply {bundle}"),
+        "unibusctl kv put app KEY $'-----BEGIN KEY-----\\ns3cret'".into(),
+        "unibusctl kv put app KEY --s3cret".into(),
+        "unibusctl kv put app KEY unquoted s3cret".into(),
+        "unibusctl pub app --s3cret".into(),
+        "unibusctl request app --s3cret".into(),
+        "unibusctl schedule put app daily --every 1d --s3cret".into(),
+    ] {
+        let said = String::from_utf8(dev.sh(&format!("{command} 2>&1")).stdout).unwrap();
+        assert!(!said.is_empty() && !said.contains("s3cret"), "{command}: {said}");
+    }
+
+    let error = unibus_client::Credentials::from_profile(&bundle).unwrap_err().to_string();
+    assert!(error.contains("UNIBUS_CREDENTIALS") && !error.contains("s3cret"), "{error}");
+}
