@@ -45,6 +45,8 @@ struct State {
     syncs: u64,
     /// Most bytes of all files together.
     capacity: u64,
+    /// Free bytes that are reported in place of the real number.
+    reported_free: Option<u64>,
     /// Kind of file whose next sync fails.
     bad_sync: Option<FileKind>,
     bad_syncs: u64,
@@ -126,6 +128,7 @@ impl SimDisk {
             deaths: 0,
             syncs: 0,
             capacity: CAPACITY,
+            reported_free: None,
             bad_sync: None,
             bad_syncs: 0,
         };
@@ -189,6 +192,17 @@ impl SimDisk {
     pub fn fill(&self, leave: Option<u64>) {
         let mut state = self.shared.lock();
         state.capacity = leave.map_or(CAPACITY, |leave| state.files.used() + leave);
+    }
+
+    /// Reports a fixed number of free bytes from now on, or the real number with `None`. Writes are not limited by it.
+    pub fn report_free(&self, bytes: Option<u64>) {
+        self.shared.lock().reported_free = bytes;
+    }
+
+    /// The path and the length of every file.
+    pub fn file_sizes(&self) -> Vec<(PathBuf, u64)> {
+        let files = &self.shared.lock().files;
+        files.all().into_iter().map(|(path, inode)| (path, files.len(inode))).collect()
     }
 
     /// True while the space is limited.
@@ -303,7 +317,8 @@ impl Disk for SimDisk {
     }
 
     async fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        Ok(self.shared.lock().free())
+        let state = self.shared.lock();
+        Ok(state.reported_free.unwrap_or_else(|| state.free()))
     }
 }
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::random::Random;
 
 const SECTOR_BYTES: usize = 512;
+const ZEROS: &[u8] = &[0; 4 << 10];
 /// Length of the end of a log file in which no bits flip: damage to its last frame cannot be told from a write that was
 /// cut short.
 const LOG_TAIL_BYTES: usize = 64 << 10;
@@ -61,10 +62,20 @@ pub struct Filesystem {
     pending: Vec<NameChange>,
 }
 
+/// Cuts `buffer` to `length`, or fills it up with zeros. In a test build, `Vec::resize` writes one byte at a time.
+fn resize(buffer: &mut Vec<u8>, length: usize) {
+    buffer.truncate(length);
+    buffer.reserve(length - buffer.len());
+    while buffer.len() < length {
+        let count = (length - buffer.len()).min(ZEROS.len());
+        buffer.extend_from_slice(&ZEROS[..count]);
+    }
+}
+
 fn put(buffer: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     if buffer.len() < end {
-        buffer.resize(end, 0);
+        resize(buffer, end);
     }
     buffer[offset..end].copy_from_slice(bytes);
 }
@@ -73,7 +84,7 @@ impl Change {
     fn apply(&self, buffer: &mut Vec<u8>) {
         match self {
             Self::Data { offset, bytes } => put(buffer, *offset, bytes),
-            Self::Length(length) => buffer.resize(*length, 0),
+            Self::Length(length) => resize(buffer, *length),
         }
     }
 

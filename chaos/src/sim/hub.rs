@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use unibus_proto::id::NodeId;
 
 use super::executor::Domain;
+use super::firewall::Firewall;
 use super::geography::Geography;
 use super::net::NodeStream;
 use super::pipe::Breakable;
@@ -83,6 +84,7 @@ struct State {
 pub struct Hub {
     state: Mutex<State>,
     geography: Mutex<Geography>,
+    firewall: Arc<Firewall>,
 }
 
 impl Hub {
@@ -98,7 +100,11 @@ impl Hub {
             pipes: Vec::new(),
             registered: 0,
         };
-        Arc::new(Self { state: Mutex::new(state), geography: Mutex::new(Geography::new(seed)) })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            geography: Mutex::new(Geography::new(seed)),
+            firewall: Arc::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -108,6 +114,11 @@ impl Hub {
     /// The routes between the nodes.
     pub(crate) fn geography(&self) -> MutexGuard<'_, Geography> {
         self.geography.lock()
+    }
+
+    /// The rules that reject traffic between nodes.
+    pub fn firewall(&self) -> &Arc<Firewall> {
+        &self.firewall
     }
 
     /// Changes the delays and losses of all links.

@@ -10,6 +10,7 @@ use openraft_rt::AsyncRuntime;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError, PathStats, Received};
 
+use super::firewall::Traffic;
 use super::hub::{Endpoint, Hub};
 use super::pipe::{PipeRx, PipeTx, pipe};
 use super::runtime::SimRuntime;
@@ -18,6 +19,7 @@ use super::runtime::SimRuntime;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of the pieces in which a frame crosses a route. Real packets are smaller, and would slow the simulation.
 const PACKET_BYTES: usize = 4 << 10;
+const REJECTED: &str = "rejected by the firewall";
 
 /// Both directions of a stream between nodes.
 pub(crate) type NodeStream = (SimTx, SimRx);
@@ -63,11 +65,16 @@ impl Net for SimNet {
             SimRuntime::sleep(handshake).await;
         }
         connect(&self.hub, here, there).await.map_err(NetError::Unreachable)?;
+        if self.hub.firewall().rejects((self.node, peer), Traffic::Other) {
+            return Err(NetError::Unreachable(REJECTED.into()));
+        }
         let (out, their_in) = pipe(&self.hub, here, there);
         let (their_out, back) = pipe(&self.hub, there, here);
-        let tx = |pipe, pair| SimTx { pipe, hub: self.hub.clone(), pair, lane };
+        let tx = |pipe, pair| SimTx { pipe, hub: self.hub.clone(), pair, lane, traffic: None };
         let rx = |pipe| SimRx { pipe, incomplete: BytesMut::new() };
-        self.hub.offer(there, self.node, (tx(their_out, (peer, self.node)), rx(their_in)));
+        if let Some(theirs) = self.hub.firewall().pass(peer, (tx(their_out, (peer, self.node)), rx(their_in))) {
+            self.hub.offer(there, self.node, theirs);
+        }
         Ok((tx(out, (self.node, peer)), rx(back)))
     }
 
@@ -98,12 +105,22 @@ pub struct SimTx {
     /// Sender and receiver.
     pair: (NodeId, NodeId),
     lane: Lane,
+    /// Known after the first frame.
+    traffic: Option<Traffic>,
+}
+
+impl SimTx {
+    fn check_firewall(&mut self, frame: &[u8]) -> Result<(), NetError> {
+        let traffic = *self.traffic.get_or_insert_with(|| Traffic::of(frame));
+        if self.hub.firewall().rejects(self.pair, traffic) { Err(NetError::Closed(REJECTED.into())) } else { Ok(()) }
+    }
 }
 
 impl FrameTx for SimTx {
     async fn send(&mut self, parts: Vec<Bytes>) -> Result<(), NetError> {
         let mut frame = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| frame.extend_from_slice(part));
+        self.check_firewall(&frame)?;
         loop {
             let backlog = self.hub.geography().backlog(self.pair);
             // Urgent data passes what waits at the sender, but not the queue in the network.
@@ -121,6 +138,7 @@ impl FrameTx for SimTx {
     }
 
     async fn finish(&mut self) -> Result<(), NetError> {
+        self.check_firewall(&[])?;
         self.pipe.finish();
         Ok(())
     }

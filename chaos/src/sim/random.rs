@@ -11,9 +11,15 @@ pub fn mix(value: u64) -> u64 {
 /// A 64-bit hash of bytes that is the same in every run and build.
 pub fn hash_bytes(bytes: &[u8]) -> u64 {
     let mut hash = mix(bytes.len() as u64);
-    for chunk in bytes.chunks(8) {
+    let mut rest = bytes;
+    // Every byte that a node writes passes here, and a pattern needs no function calls in a test build.
+    while let &[a, b, c, d, e, f, g, h, ref after @ ..] = rest {
+        hash = mix(hash ^ u64::from_le_bytes([a, b, c, d, e, f, g, h]));
+        rest = after;
+    }
+    if !rest.is_empty() {
         let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
+        word[..rest.len()].copy_from_slice(rest);
         hash = mix(hash ^ u64::from_le_bytes(word));
     }
     hash

@@ -13,6 +13,7 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::wal::WalConfig;
 
 use crate::plan::{Fault, Plan, Timed};
+use crate::sim;
 use crate::sim::clock::SimClock;
 use crate::sim::disk::{DiskTiming, SimDisk};
 use crate::sim::env::{SimEnv, SimRng};
@@ -255,7 +256,7 @@ impl Cluster {
             version: "sim".into(),
         };
         let _detached = handle.spawn_in(domain, async move {
-            let why = match Node::start(env, config, key).await {
+            let why = match sim::node::start(env, config, key).await {
                 Ok(node) => {
                     cluster.serve(id, domain, &node);
                     node.fault().await
@@ -271,7 +272,7 @@ impl Cluster {
     }
 
     fn serve(&self, id: NodeId, domain: Domain, node: &Node<SimEnv>) {
-        let routes = unibus_broker::api::routes(node.service());
+        let routes = sim::node::routes(node.service());
         self.inner.listeners.listen(&client_address(id), id, domain, routes);
         if let Some(running) = self.lock().slots.get_mut(&id).and_then(|slot| slot.running.as_mut()) {
             running.node = Some(node.clone());
