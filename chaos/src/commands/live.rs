@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use tokio::signal::unix::{SignalKind, signal};
-use unibus_chaos::output::ledger;
-use unibus_chaos::output::ledger::Amount;
-use unibus_chaos::real::args::{Power, Soak};
-use unibus_chaos::real::scenarios::Real;
-use unibus_chaos::real::scenarios::{abuse, away, canary, clocks, fence, full, older, reads, rot, short_lived};
-use unibus_chaos::real::{doctor, power, soak, tree};
+
+use crate::output::ledger;
+use crate::output::ledger::Amount;
+use crate::real::args::{Power, Soak};
+use crate::real::scenarios::Real;
+use crate::real::scenarios::{abuse, away, canary, clocks, fence, full, older, reads, rot, short_lived};
+use crate::real::{doctor, power, soak, tree};
 
 /// Exit code when the harness failed. It says nothing about the product.
 pub const HARNESS_ERROR: u8 = 3;

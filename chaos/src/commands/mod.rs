@@ -1,9 +1,10 @@
 //! A module for each command, and what they share.
 
-pub mod live;
-pub mod mutant;
-pub mod report;
-pub mod scripts;
+mod live;
+mod mutant;
+pub mod program;
+mod report;
+mod scripts;
 mod shrink;
-pub mod sim;
+mod sim;
 mod sweep;

@@ -5,13 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use unibus_chaos::history::History;
-use unibus_chaos::history::file;
-use unibus_chaos::history::file::About;
-use unibus_chaos::invariants;
-use unibus_chaos::output::chart;
-
 use super::live::{HARNESS_ERROR, UNKNOWN};
+use crate::history::History;
+use crate::history::file;
+use crate::history::file::About;
+use crate::invariants;
+use crate::output::chart;
 
 /// Extension of history files.
 const SEEN: &str = "jsonl";

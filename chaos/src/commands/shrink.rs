@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
-use unibus_chaos::plan::{Plan, Timed};
-use unibus_chaos::sim::hub::LinkTiming;
-
 use super::live::HARNESS_ERROR;
 use super::sim::{Sim, name};
 use super::sweep;
+use crate::plan::{Plan, Timed};
+use crate::sim::hub::LinkTiming;
 
 /// Most runs. The smallest plan found by then is good enough.
 const RUNS_MAX: u32 = 200;
@@ -50,7 +49,7 @@ impl<'a> Shrink<'a> {
     fn all(mut self) -> Result<(), String> {
         let faults = self.plan.faults.clone();
         let least = minimise(faults, &mut |faults: &[Timed]| self.takes(|plan| plan.faults = faults.to_vec()))?;
-        debug_assert_eq!(least, self.plan.faults);
+        assert_eq!(least, self.plan.faults);
         while self.plan.load_ms > 1_000 && self.takes(|plan| plan.load_ms /= 2)? {}
         let calm = LinkTiming::default();
         let simpler: [fn(&mut Plan, LinkTiming); 7] = [
@@ -105,7 +104,7 @@ impl<'a> Shrink<'a> {
         plan.write(self.path, "Being shrunk.")?;
         let output = sweep::run_one(
             ["--plan", &self.path.to_string_lossy()],
-            &Sim { load_ms: unibus_chaos::plan::LOAD_MS, ..self.sim.clone() },
+            &Sim { load_ms: crate::plan::LOAD_MS, ..self.sim.clone() },
         )?;
         match output.status.code() {
             Some(0..=2) => Ok(sweep::promises(&output)),

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use unibus_chaos::run::inflict::KINDS;
 
 use super::sim::Sim;
+use crate::run::inflict::KINDS;
 
 /// Longest run of one seed: it takes seconds, so one that takes longer hangs.
 const PATIENCE: Duration = Duration::from_secs(600);
