@@ -1,4 +1,5 @@
-//! The tests of the node. They are one program, so that the node is compiled once and tests that wait run side by side.
+//! The tests of the node that need real sockets, files or processes. They are one program, so that tests that wait run
+//! side by side. The tests of the service run in virtual time, in `chaos/service-tests/`.
 #![allow(clippy::disallowed_methods, reason = "these tests use real sockets, processes and time")]
 
 mod client_port;
@@ -8,5 +9,4 @@ mod plan_and_config;
 mod program;
 mod ready;
 mod send;
-mod service;
 mod strangers;

@@ -24,7 +24,7 @@ use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
 use crate::cluster::formation;
 use crate::env::{ProductionEnv, align_ticks, descriptors, listen, supervisor};
-use crate::node::{Node, NodeConfig};
+use crate::node::{self, Node, NodeConfig};
 use crate::setup::plan::Plan;
 use crate::setup::renewal;
 use crate::setup::resolve::Resolved;
@@ -55,9 +55,8 @@ pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(
         client = %resolved.listen_client, admin = %resolved.listen_admin, data = %data_dir.display(), "starting"
     );
     let config = node_config(&resolved, net.1);
-    // Two ticks per heartbeat; the silence of a leader is checked at each tick.
     align_ticks(config.store.raft.heartbeat / 2);
-    let node = Node::start(env, config, resolved.sign_key).await.map_err(|error| error.to_string())?;
+    let node = node::start(env, config, resolved.sign_key).await.map_err(|error| error.to_string())?;
     node.service().set_config(resolved.effective);
     node.service().set_quota(resolved.quota);
     node.service().set_watched_rooms(resolved.watched_rooms);

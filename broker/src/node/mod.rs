@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ed25519_dalek::SigningKey;
+use futures::future::BoxFuture;
 use tokio::sync::{Mutex, mpsc};
 use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
@@ -20,6 +21,7 @@ use unibus_raft_store::{Identity, Store, StoreConfig};
 
 use crate::cluster::formation::{Formation, FormationError};
 use crate::cluster::members::{Members, reconcile, watch};
+use crate::env::ProductionEnv;
 use crate::service::{Service, ServiceParts, Vitals};
 use crate::setup::plan::Plan;
 use accept::Acceptor;
@@ -79,6 +81,16 @@ struct Inner<E: Env> {
     report: mpsc::Sender<String>,
     reported: Mutex<mpsc::Receiver<String>>,
     _lock: DirectoryLock<E>,
+}
+
+/// Starts a node on the production environment, as [`Node::start`] does. This function is not generic and boxes its
+/// future, so the compiler generates the node's code in this library and not again in the caller's crate.
+pub fn start(
+    env: ProductionEnv,
+    config: NodeConfig,
+    sign_key: SigningKey,
+) -> BoxFuture<'static, Result<Node<ProductionEnv>, NodeError>> {
+    Box::pin(Node::start(env, config, sign_key))
 }
 
 impl<E: Env> Node<E> {

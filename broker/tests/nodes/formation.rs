@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use unibus_broker::cluster::formation;
 use unibus_broker::cluster::peer::quic::{QuicNet, QuicSettings};
 use unibus_broker::env::ProductionEnv;
-use unibus_broker::node::{Node, NodeError};
+use unibus_broker::node::{self, NodeError};
 use unibus_proto::id::NodeId;
 
 use crate::nodes::real::{
@@ -39,9 +39,11 @@ fn form(seed: u64) {
 
 #[test]
 fn exactly_one_cluster_forms_in_any_order_and_over_crashes() {
-    for seed in 0..20 {
-        form(seed);
-    }
+    // Twenty seeds on two threads: a formation mostly waits for timers.
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..10).for_each(form));
+        scope.spawn(|| (10..20).for_each(form));
+    });
 }
 
 #[test]
@@ -120,7 +122,7 @@ fn a_directory_in_use_is_refused() {
             initial_mtu: None,
         };
         let env = ProductionEnv::new(QuicNet::bind(settings).expect("bound")).expect("threads");
-        Node::start(env, node_config(&resolved), resolved.sign_key).await
+        node::start(env, node_config(&resolved), resolved.sign_key).await
     });
     let error = env.err().expect("refused").to_string();
     assert!(error.contains("in use"), "{error}");

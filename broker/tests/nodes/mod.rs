@@ -3,3 +3,5 @@
 mod formation;
 mod members;
 mod real;
+mod reflection;
+mod streams;

@@ -1,5 +1,4 @@
 //! Nodes over loopback QUIC and real files, each in a runtime of its own, so that dropping one is a crash.
-#![allow(dead_code)] // Each test binary uses a part of it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,12 +9,12 @@ use tokio::runtime::Runtime;
 use unibus_broker::cluster::peer::quic::{QuicNet, QuicSettings};
 use unibus_broker::commands::dev::loopback::Ports;
 use unibus_broker::env::{ProductionEnv, SystemRng};
-use unibus_broker::node::{Node, NodeConfig, NodeError};
+use unibus_broker::node::{self, Node, NodeConfig, NodeError};
 use unibus_broker::setup::config;
 use unibus_broker::setup::plan::{self, ClusterFile, Host, Tuning};
 use unibus_broker::setup::resolve::{Resolved, resolve};
 use unibus_proto::id::{ClusterId, DirectoryId, NodeId};
-use unibus_raft_store::{RaftTiming, StoreConfig};
+use unibus_raft_store::StoreConfig;
 
 pub const NODES: u64 = 3;
 pub const SHARDS: u32 = 2;
@@ -42,8 +41,12 @@ impl Drop for Running {
 
 impl Cluster {
     pub fn plan() -> Self {
+        Self::plan_of(NODES)
+    }
+
+    pub fn plan_of(nodes: u64) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let ports = Ports::free(NODES).expect("free ports");
+        let ports = Ports::free(nodes).expect("free ports");
         let hosts = ports.iter().zip(1..).map(|(ports, number)| Host {
             name: format!("n{number}"),
             peer_port: ports.peer,
@@ -78,7 +81,7 @@ impl Cluster {
         let runtime = runtime.expect("a runtime");
         let node = runtime.block_on(async {
             let env = ProductionEnv::new(bind(&resolved).await).expect("threads");
-            Node::start(env, node_config(&resolved), resolved.sign_key).await
+            node::start(env, node_config(&resolved), resolved.sign_key).await
         });
         match node {
             Ok(node) => Ok(Running { runtime: Some(runtime), node }),
@@ -113,17 +116,15 @@ async fn bind(resolved: &Resolved) -> QuicNet {
 }
 
 pub fn node_config(resolved: &Resolved) -> NodeConfig {
-    let raft = RaftTiming {
-        heartbeat: Duration::from_millis(50),
-        election_min: Duration::from_millis(200),
-        election_max: Duration::from_millis(400),
-    };
+    // Each start fills its log files with zeros. Large files would delay the syncs of all other nodes on this disk.
+    let mut store = StoreConfig::default();
+    store.wal.file_bytes = 1 << 20;
     NodeConfig {
         node: resolved.node,
         plan: resolved.plan.clone(),
         join: resolved.join,
         data_dir: resolved.data_dir.clone(),
-        store: StoreConfig { raft, ..StoreConfig::default() },
+        store,
         version: "test".into(),
     }
 }

@@ -1,0 +1,32 @@
+//! The service of real nodes in the simulator: the promises of the API, in virtual time and without sockets.
+//!
+//! `SEED=7 cargo test --workspace --test service` runs the tests with another order of tasks and other delays.
+
+mod agreement;
+mod audit;
+mod auth;
+mod authorization;
+mod cluster;
+mod consumers;
+mod enrollment;
+mod ephemeral;
+mod failover;
+mod figures;
+mod forgery;
+mod grants;
+mod grpc;
+mod health;
+mod keys;
+mod leaders;
+mod members;
+mod orphan;
+mod publish;
+mod rekey;
+mod removal;
+mod retention;
+mod rooms;
+mod settings;
+mod simulation;
+mod space;
+mod subscribe;
+mod verify;

@@ -1,0 +1,90 @@
+//! The simulation in which a test runs: virtual time, the network, and a host with a disk for each node.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft_rt::AsyncRuntime;
+use unibus_broker::node::{Node, NodeConfig};
+use unibus_chaos::sim::clock::SimClock;
+use unibus_chaos::sim::disk::SimDisk;
+use unibus_chaos::sim::env::{SimEnv, SimRng};
+use unibus_chaos::sim::executor::Domain;
+use unibus_chaos::sim::firewall::Firewall;
+use unibus_chaos::sim::hub::{Endpoint, Hub};
+use unibus_chaos::sim::net::SimNet;
+use unibus_chaos::sim::node;
+use unibus_chaos::sim::runtime::{Handle, SimRuntime};
+use unibus_proto::id::NodeId;
+use unibus_raft_store::env::Clock;
+
+use crate::cluster::sign_key;
+
+pub const DATA_DIR: &str = "/data";
+
+/// The seed that decides the order of tasks and the delays of network and disks. A test must pass with every seed.
+fn seed() -> u64 {
+    std::env::var("SEED").map_or(1, |seed| seed.parse().expect("SEED is a decimal number"))
+}
+
+/// Runs a test in virtual time. A panic in any task fails the test.
+///
+/// Time advances only while all tasks wait, so a loop that retries a call must sleep between its attempts.
+pub fn simulate(test: impl Future<Output = ()>) {
+    let mut runtime = SimRuntime::with_seed(seed());
+    // As a trait object, so that the executor is compiled once and not for each test.
+    runtime.block_on(futures::FutureExt::boxed_local(test));
+    assert_eq!(runtime.handle().panics(), []);
+}
+
+/// The wall-clock time of all hosts, in milliseconds since the Unix epoch.
+pub fn now_ms() -> u64 {
+    SimClock::default().now_ms()
+}
+
+/// The hosts of one network. A host's disk outlives its processes.
+pub struct Hosts {
+    hub: Arc<Hub>,
+    disks: BTreeMap<NodeId, SimDisk>,
+    processes: BTreeMap<NodeId, Domain>,
+    starts: u64,
+}
+
+impl Hosts {
+    pub fn new() -> Self {
+        Self { hub: Hub::new(seed()), disks: BTreeMap::new(), processes: BTreeMap::new(), starts: 0 }
+    }
+
+    pub fn firewall(&self) -> Arc<Firewall> {
+        self.hub.firewall().clone()
+    }
+
+    /// The disks, in the order of their nodes.
+    pub fn disks(&self) -> impl Iterator<Item = &SimDisk> {
+        self.disks.values()
+    }
+
+    /// Connects a host to the network, and returns the environment for a new process on it.
+    pub fn env(&mut self, id: NodeId) -> SimEnv {
+        self.starts += 1;
+        self.hub.start(Endpoint::node(id));
+        let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(seed(), id.0, Path::new(DATA_DIR)));
+        let rng = SimRng::stream(seed(), "process", self.starts);
+        SimEnv::new(SimNet::new(self.hub.clone(), id), disk.clone(), SimClock::default(), rng)
+    }
+
+    /// Starts a node in a new process on its host.
+    pub async fn start(&mut self, config: NodeConfig) -> Node<SimEnv> {
+        let id = config.node;
+        let process = Handle::current().open_domain(&format!("n{id}"));
+        self.processes.insert(id, process);
+        let starting = node::start(self.env(id), config, sign_key(id.0));
+        Handle::current().spawn_in(process, starting).await.expect("no panic").expect("the node starts")
+    }
+
+    /// Shuts a node down and ends its process.
+    pub async fn stop(&mut self, node: Node<SimEnv>) {
+        node.shutdown().await;
+        Handle::current().kill(self.processes.remove(&node.identity().node).expect("the node runs"));
+    }
+}
