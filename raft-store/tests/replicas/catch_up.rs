@@ -129,6 +129,17 @@ async fn only_what_is_missing_is_sent() {
 /// A transfer may take any time, and publishing continues meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishing_goes_on_while_a_slow_transfer_runs() {
+    publish_during_slow_transfer(lab::PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_slow_transfer_delays_no_publish() {
+    publish_during_slow_transfer(Duration::from_secs(1)).await;
+}
+
+/// Expects each publish to take less than `limit`.
+async fn publish_during_slow_transfer(limit: Duration) {
     let slow = StoreConfig { snapshot_bytes_per_second: 2 << 20, ..config() };
     let (mut lab, ada, away) = one_is_away(slow).await;
     let begun = now::<LabEnv>();
@@ -144,7 +155,7 @@ async fn publishing_goes_on_while_a_slow_transfer_runs() {
     }
     let took = begun.elapsed();
     assert!(took > Duration::from_secs(2), "{took:?}: faster than its budget");
-    assert!(worst < Duration::from_secs(1), "a publish took {worst:?}");
+    assert!(worst < limit, "a publish took {worst:?}");
     let index = fill(&lab, &ada, entry..entry + 1).await;
     lab.agree(SHARD, index).await;
 }

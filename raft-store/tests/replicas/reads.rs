@@ -93,11 +93,12 @@ async fn p11_a_lost_handover_leaves_no_group_without_a_leader_however_many_read(
     let old = lab.leader(SHARD).await;
     let group = lab.nodes[&old].group(SHARD);
     let to = lab.nodes.keys().copied().find(|node| *node != old).expect("three nodes");
+    let term = group.status().term;
+    lab.hub.lose_handovers(NodeId(to));
     while let Err(why) = group.transfer_leader(NodeId(to)).await {
         assert!(why.contains("was heard"), "{why}");
         sleep::<LabEnv>(millis(10)).await;
     }
-    lab.hub.leave(NodeId(to));
 
     let reader = group.clone();
     let reading = tokio::spawn(async move {
@@ -106,7 +107,8 @@ async fn p11_a_lost_handover_leaves_no_group_without_a_leader_however_many_read(
             sleep::<LabEnv>(millis(20)).await;
         }
     });
-    let others = || lab.nodes.iter().filter(|(node, _)| ![old, to].contains(node)).map(|(_, node)| node.group(SHARD));
-    lab::eventually("another leader", || others().find(|it| it.status().role == Role::Leader)).await;
+    let statuses = || lab.nodes.values().map(|node| node.group(SHARD).status());
+    lab::eventually("an election", || statuses().find(|it| it.role == Role::Leader && it.term > term)).await;
+    assert!(lab.hub.handovers_lost() > 0, "the handover was not lost");
     reading.abort();
 }

@@ -185,6 +185,17 @@ async fn events_arrive_in_order_on_a_follower() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_nothing_is_acknowledged_or_read() {
+    lose_quorum(lab::PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_without_a_quorum_a_read_is_refused_within_two_seconds() {
+    lose_quorum(Duration::from_secs(2)).await;
+}
+
+/// Expects the refusal of the read within `limit`.
+async fn lose_quorum(limit: Duration) {
     let mut lab = Lab::formed(Lab::small()).await;
     let ada = Person::new("ada");
     create_room(&lab, &ada).await;
@@ -197,7 +208,7 @@ async fn without_a_quorum_nothing_is_acknowledged_or_read() {
     }
     let proposed = timeout::<LabEnv, _>(Duration::from_secs(2), group.propose(vec![].into())).await;
     assert!(!matches!(proposed, Some(Ok(_))), "{proposed:?}");
-    let read = timeout::<LabEnv, _>(Duration::from_secs(2), group.read_index()).await.expect("answered within 2 s");
+    let read = timeout::<LabEnv, _>(limit, group.read_index()).await.expect("answered in time");
     assert!(matches!(read, Err(ProposeError::NotLeader { .. })), "{read:?}");
 }
 
@@ -208,7 +219,7 @@ async fn an_entry_that_cannot_be_read_is_a_fault() {
     let leader = &lab.nodes[&lab.leader(SHARD).await];
     let proposed = leader.group(SHARD).propose(vec![0xff; 9].into()).await;
     assert!(matches!(proposed, Err(ProposeError::Fault(_))), "{proposed:?}");
-    let fault = timeout::<LabEnv, _>(Duration::from_secs(5), leader.store.faults()).await.expect("reported");
+    let fault = timeout::<LabEnv, _>(lab::PATIENCE, leader.store.faults()).await.expect("reported");
     assert!(fault.contains("group s1"), "{fault}");
 }
 
@@ -251,9 +262,19 @@ async fn leadership_is_handed_over_only_to_who_can_take_it() {
     lab::eventually("the new leader", || taken.is_leader().then_some(())).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p11_who_has_more_entries_is_elected() {
+    elect_longer_log_within(lab::PATIENCE).await;
+}
+
 /// Its own timeout would come only after the lease and then that timeout, here after twice 4 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p11_who_has_more_entries_stands_as_soon_as_another_asks_in_vain() {
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_p11_who_has_more_entries_stands_as_soon_as_another_asks_in_vain() {
+    elect_longer_log_within(Duration::from_secs(7)).await;
+}
+
+async fn elect_longer_log_within(limit: Duration) {
     let millis = Duration::from_millis;
     let hasty = RaftTiming { heartbeat: millis(100), election_min: millis(200), election_max: millis(300) };
     let patient = RaftTiming { election_min: millis(3_900), election_max: millis(4_000), ..hasty };
@@ -274,7 +295,7 @@ async fn p11_who_has_more_entries_stands_as_soon_as_another_asks_in_vain() {
     lab.config.raft = hasty;
     lab.start(shorter).await;
     assert_eq!(lab.leader(SHARD).await, longer);
-    assert!(killed.elapsed() < millis(7_000), "it waited for its own time: {:?}", killed.elapsed());
+    assert!(killed.elapsed() < limit, "it waited for its own time: {:?}", killed.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -104,7 +104,7 @@ proptest! {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_frame_ends_where_a_block_does_wherever_it_begins() {
     let config = WalConfig { file_bytes: 64 << 10, padded_from: 1000, ..small() };
     let (env, wal) = fresh(&config).await;
@@ -128,7 +128,7 @@ async fn a_large_frame_ends_where_a_block_does_wherever_it_begins() {
     assert_eq!(entries.iter().map(|entry| entry.payload.len()).collect::<Vec<_>>(), sizes);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiting_requests_of_all_groups_share_one_sync() {
     let (_env, wal) = fresh(&WalConfig::default()).await;
     let before = wal.stats().rounds;
@@ -144,7 +144,7 @@ async fn waiting_requests_of_all_groups_share_one_sync() {
     assert_eq!(stats.entries, 256);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn files_are_recycled_when_all_groups_purged_and_idle_votes_survive() {
     let (env, wal) = fresh(&small()).await;
     wal.group(GroupId(9)).save_vote(vote(42, true)).await.expect("saved");
@@ -239,7 +239,7 @@ async fn a_power_cut_while_a_file_is_removed_does_not_matter() {
     assert_eq!(wal.group(GroupId(1)).read(0..9, u64::MAX).await.expect("readable").len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_slow_group_keeps_its_file() {
     let (env, wal) = fresh(&small()).await;
     append(&wal.group(GroupId(2)), 0, 1, 50).await.expect("written");
@@ -261,7 +261,7 @@ async fn a_slow_group_keeps_its_file() {
     open(&env, &small()).await.expect("opens");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_append_larger_than_a_file_gets_a_file_of_its_own() {
     let (env, wal) = fresh(&small()).await;
     append(&wal.group(GroupId(1)), 0, 1, 100_000).await.expect("written");
@@ -272,7 +272,7 @@ async fn an_append_larger_than_a_file_gets_a_file_of_its_own() {
     assert_eq!(read.iter().map(|entry| entry.payload.len()).collect::<Vec<_>>(), [100_000, 10]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_queue_makes_appends_wait() {
     let (_env, wal) = fresh(&WalConfig { queue_bytes: 1000, ..small() }).await;
     let log = wal.group(GroupId(1));
@@ -284,7 +284,7 @@ async fn a_full_queue_makes_appends_wait() {
     waiting.await.expect("gets room when the disk has caught up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failing_disk_stops_the_wal_for_good() {
     let (env, wal) = fresh(&small()).await;
     let log = wal.group(GroupId(1));
@@ -300,7 +300,7 @@ async fn a_failing_disk_stops_the_wal_for_good() {
     log.save_vote(vote(1, false)).await.expect_err("no votes either");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commit_indexes_are_written_when_idle() {
     let (env, wal) = fresh(&small()).await;
     let log = wal.group(GroupId(1));
@@ -317,7 +317,7 @@ async fn commit_indexes_are_written_when_idle() {
     assert_eq!(wal.group(GroupId(1)).state().committed, Some(committed));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idle_wal_covers_its_last_frame_and_falls_silent() {
     let (_env, wal) = fresh(&small()).await;
     append(&wal.group(GroupId(1)), 0, 1, 10).await.expect("written");
@@ -325,7 +325,7 @@ async fn an_idle_wal_covers_its_last_frame_and_falls_silent() {
     assert_eq!(wal.stats().rounds, 2, "the append, and one frame to cover it");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn spare_files_are_prepared_and_taken() {
     let config = WalConfig { spare_files: 2, ..small() };
     let (env, wal) = fresh(&config).await;
@@ -344,7 +344,7 @@ async fn spare_files_are_prepared_and_taken() {
     assert!(spares().await < 2, "the next file was a prepared one");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_payload_that_rots_while_running_is_not_served() {
     let (env, wal) = fresh(&WalConfig { tail_bytes: 0, ..small() }).await;
     let log = wal.group(GroupId(1));
@@ -358,7 +358,7 @@ async fn a_payload_that_rots_while_running_is_not_served() {
     assert!(error.contains("0000000000000001.wal at byte") && error.contains("entry 1 of group s1"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_was_just_written_stays_in_memory_longer_than_what_an_idle_group_wrote_before() {
     let (env, wal) = fresh(&WalConfig { tail_bytes: 1_000, ..small() }).await;
     let [idle, busy] = [1, 2].map(|group| wal.group(GroupId(group)));
@@ -371,7 +371,7 @@ async fn what_was_just_written_stays_in_memory_longer_than_what_an_idle_group_wr
     idle.read(0..2, u64::MAX).await.expect_err("on disk only");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn creating_twice_and_opening_nothing_are_refused() {
     let (env, wal) = fresh(&small()).await;
     wal.shutdown().await;
@@ -383,7 +383,7 @@ async fn creating_twice_and_opening_nothing_are_refused() {
     assert!(Wal::exists(&env, Path::new(DIR)).await.expect("can be asked"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damage_at_open_names_file_offset_and_remedy() {
     let (env, wal) = fresh(&small()).await;
     append(&wal.group(GroupId(1)), 0, 1, 400).await.expect("written");
@@ -396,7 +396,7 @@ async fn damage_at_open_names_file_offset_and_remedy() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn holes_are_refused() {
     let (_env, wal) = fresh(&small()).await;
     let log = wal.group(GroupId(1));

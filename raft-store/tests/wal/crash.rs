@@ -63,7 +63,7 @@ async fn crash_at(seed: u64, operations: u64) -> Result<bool, String> {
 }
 
 #[cfg(not(feature = "mutants"))]
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_acknowledged_is_lost_at_any_crash() {
     for seed in 0..12 {
         for operations in 0.. {
@@ -77,7 +77,7 @@ async fn nothing_acknowledged_is_lost_at_any_crash() {
 }
 
 #[cfg(feature = "mutants")]
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledging_before_the_sync_is_caught() {
     unibus_raft_store::mutants::enable("ack-before-fsync");
     let mut caught = 0;

@@ -94,14 +94,14 @@ async fn fail_everywhere(kind: io::ErrorKind) -> usize {
     absorbed
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_write_or_sync_is_never_tried_again() {
     // The error kind of EIO in the standard library. Only the last purge of a script may fail after its
     // answer.
     assert!(fail_everywhere(io::ErrorKind::Other).await <= 8);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn want_of_space_for_a_new_file_is_absorbed() {
     assert!(fail_everywhere(io::ErrorKind::StorageFull).await > 40, "each new file has two operations to fail at");
 }
@@ -143,7 +143,7 @@ async fn stalled() -> (CrashEnv, Wal<CrashEnv>, u64, Waits) {
     unreachable!("the disk is full")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_stops_the_writing_and_nothing_else() {
     let (env, wal, acknowledged, waits) = stalled().await;
     let log = wal.group(GroupId(1));
@@ -177,7 +177,7 @@ async fn a_full_disk_stops_the_writing_and_nothing_else() {
     assert_eq!(again.group(GroupId(2)).state().vote, Some(vote(7, false)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_power_cut_while_the_disk_is_full_loses_nothing_acknowledged() {
     let (env, _wal, acknowledged, waits) = stalled().await;
     env.disk().crash();
@@ -187,7 +187,7 @@ async fn a_power_cut_while_the_disk_is_full_loses_nothing_acknowledged() {
     assert_eq!(last, Some(acknowledged - 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_stops_does_not_wait_for_space() {
     let (_env, wal, _, waits) = stalled().await;
     wal.give_up_waiting();

@@ -31,7 +31,7 @@ pub use net::{Hub, MemNet};
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const META: GroupId = GroupId(0);
 pub const SHARD: GroupId = GroupId(1);
-const PATIENCE: Duration = Duration::from_secs(30);
+pub const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub struct LabEnv {
