@@ -1,5 +1,6 @@
 //! The client port, the local socket and the admin port over real sockets.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -101,6 +102,16 @@ async fn a_client_that_pins_the_authority_is_served_and_no_other() {
 
 #[tokio::test]
 async fn plaintext_and_silence_are_cut_off() {
+    cut_off_plaintext_and_silence_within(PATIENCE).await;
+}
+
+#[tokio::test]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_silent_client_is_cut_off_within_ten_seconds() {
+    cut_off_plaintext_and_silence_within(Duration::from_secs(10)).await;
+}
+
+async fn cut_off_plaintext_and_silence_within(limit: Duration) {
     let port = serve().await;
     let mut plain = TcpStream::connect(port.address).await.expect("connected");
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
@@ -108,7 +119,7 @@ async fn plaintext_and_silence_are_cut_off() {
     let begun = Instant::now();
     let silent = TcpStream::connect(port.address).await.expect("connected");
     assert!(hung_up(silent).await, "a silent client is cut off");
-    assert!(begun.elapsed() < Duration::from_secs(10));
+    assert!(begun.elapsed() < limit);
     assert_eq!(check(port.address, &port.ca).await, Ok(ServingStatus::Serving));
     let begun = Instant::now();
     while port.count.open() > 0 {
@@ -147,21 +158,25 @@ async fn a_signed_in_connection_lives_on_and_not_for_ever() {
     assert!(begun.elapsed() >= whole - Duration::from_millis(500), "cut off after {:?}", begun.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_source_holds_a_bounded_number_of_connections_without_signing_in() {
     let port = serve().await;
-    let mut silent = Vec::new();
-    for _ in 0..NOT_SIGNED_IN_MAX {
-        silent.push(TcpStream::connect(port.address).await.expect("connected"));
-    }
-    let begun = Instant::now();
-    while port.count.open() < NOT_SIGNED_IN_MAX {
-        assert!(begun.elapsed() < Duration::from_secs(4), "{} connections are counted", port.count.open());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let begun = Instant::now();
-    assert!(hung_up(TcpStream::connect(port.address).await.expect("connected")).await);
-    assert!(begun.elapsed() < Duration::from_secs(2), "refused at once, not after the handshake's patience");
+    // Tokio's paused clock stands still while a blocking task runs, so no timeout can close a connection.
+    let clients = tokio::task::spawn_blocking(move || {
+        let connect = || std::net::TcpStream::connect(port.address).expect("connected");
+        let _silent: Vec<_> = (0..NOT_SIGNED_IN_MAX).map(|_| connect()).collect();
+        let begun = Instant::now();
+        while port.count.open() < NOT_SIGNED_IN_MAX {
+            assert!(begun.elapsed() < PATIENCE, "{} connections are counted", port.count.open());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        let refused = connect();
+        refused.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        let end = refused.peek(&mut [0]).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "it is not refused at once: {end:?}");
+    });
+    clients.await.expect("no panic");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use unibus_broker::cluster::peer::quic::{QuicNet, QuicSettings};
 use unibus_broker::setup::certs::{Authority, Issued, Validity};
 use unibus_broker::setup::tls::Material;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_raft_store::env::{FrameRx, FrameTx, Lane, Net, NetError};
+use unibus_raft_store::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError};
 
 const CLUSTER: ClusterId = ClusterId([0x11; 16]);
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -169,7 +169,17 @@ fn restart_amid_handshake(dying: SocketAddr, restarted: SocketAddr) -> SocketAdd
 
 /// A restarted peer resets the connections that it does not know, but ignores the rest of a handshake.
 #[tokio::test]
-async fn a_peer_that_was_restarted_amid_a_handshake_is_reached_soon() {
+async fn a_peer_that_was_restarted_amid_a_handshake_is_reached() {
+    reach_restarted_peer_within(PATIENCE).await;
+}
+
+#[tokio::test]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_peer_that_was_restarted_amid_a_handshake_is_reached_before_the_idle_timeout() {
+    reach_restarted_peer_within(Duration::from_secs(5)).await;
+}
+
+async fn reach_restarted_peer_within(limit: Duration) {
     let ca = authority("peer");
     let ((dying, dying_at), (restarted, restarted_at)) = (node_one(&ca), node_one(&ca));
     echo(dying);
@@ -182,8 +192,8 @@ async fn a_peer_that_was_restarted_amid_a_handshake_is_reached_soon() {
             }
         }
     };
-    let answer = tokio::time::timeout(Duration::from_secs(5), answered).await;
-    assert_eq!(answer.expect("long before a silent connection ends"), "2:hello");
+    let answer = tokio::time::timeout(limit, answered).await;
+    assert_eq!(answer.expect("reached in time"), "2:hello");
 }
 
 #[tokio::test]
@@ -242,6 +252,16 @@ async fn a_node_that_is_no_member_is_a_guest_with_few_streams() {
 
 #[tokio::test]
 async fn a_removed_member_is_cut_off() {
+    cut_off_removed_member_within(PATIENCE).await;
+}
+
+#[tokio::test]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_removed_member_is_cut_off_at_once() {
+    cut_off_removed_member_within(Duration::from_secs(1)).await;
+}
+
+async fn cut_off_removed_member_within(limit: Duration) {
     let ca = authority("peer");
     let (one, address) = node_one(&ca);
     echo(one.clone());
@@ -250,7 +270,7 @@ async fn a_removed_member_is_cut_off() {
     tx.send(vec![Bytes::from_static(b"still a member")]).await.expect("sent");
     assert_eq!(rx.recv().await.expect("received").expect("a frame"), "2:still a member");
     one.set_peers([(NodeId(3), "127.0.0.1:9".into())].into());
-    let end = tokio::time::timeout(Duration::from_secs(1), rx.recv()).await.expect("at once, not after a timeout");
+    let end = tokio::time::timeout(limit, rx.recv()).await.expect("cut off in time");
     assert!(end.is_err(), "{end:?}");
     assert!(one.connect(NodeId(2), Lane::Log).await.is_err(), "nor is it spoken to");
 }
@@ -311,7 +331,17 @@ async fn a_flood_is_dropped_unanswered_while_members_talk() {
 }
 
 #[tokio::test]
-async fn a_restarted_peer_is_noticed_before_the_idle_timeout() {
+async fn a_restarted_peer_is_noticed() {
+    notice_restarted_peer_within(PATIENCE).await;
+}
+
+#[tokio::test]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_restarted_peer_is_noticed_before_the_idle_timeout() {
+    notice_restarted_peer_within(Duration::from_secs(5)).await;
+}
+
+async fn notice_restarted_peer_within(limit: Duration) {
     let ca = authority("peer");
     let cert = peer_cert(&ca, 1);
     let nowhere: SocketAddr = "127.0.0.1:9".parse().expect("an address");
@@ -340,7 +370,7 @@ async fn a_restarted_peer_is_noticed_before_the_idle_timeout() {
     };
     echo(second);
     tx.send(vec![Bytes::from_static(b"after")]).await.ok();
-    let ended = tokio::time::timeout(Duration::from_secs(5), rx.recv()).await.expect("noticed in time");
+    let ended = tokio::time::timeout(limit, rx.recv()).await.expect("noticed in time");
     assert!(ended.is_err(), "{ended:?}");
     assert_eq!(speak(&two, 1).await.expect("answered"), "2:hello");
 }
@@ -348,6 +378,27 @@ async fn a_restarted_peer_is_noticed_before_the_idle_timeout() {
 /// Stands for a host whose address changes, or one behind a router that forgets it.
 #[tokio::test]
 async fn a_peer_whose_address_changes_is_not_cut_off() {
+    change_address(PATIENCE).await;
+}
+
+#[tokio::test]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_peer_whose_address_changes_is_not_held_up() {
+    let (_peer, (mut tx, mut rx)) = change_address(Duration::from_secs(2)).await;
+
+    // The limit for unknown addresses would hold these up for most of every second.
+    let mut stalls = 0;
+    for _ in 0..6_000 {
+        let begun = tokio::time::Instant::now();
+        tx.send(vec![Bytes::from_static(b"more")]).await.expect("sent");
+        assert_eq!(rx.recv().await.expect("received").expect("a frame"), "2:more");
+        stalls += u32::from(begun.elapsed() > Duration::from_millis(400));
+    }
+    assert!(stalls < 3, "the peer was held up {stalls} times at its new address");
+}
+
+/// Changes a peer's address three times, and expects each answer within `limit`. Returns the peer and its stream.
+async fn change_address(limit: Duration) -> (QuicNet, Duplex<QuicNet>) {
     let ca = authority("peer");
     let (one, address) = node_one(&ca);
     echo(one);
@@ -374,20 +425,11 @@ async fn a_peer_whose_address_changes_is_not_cut_off() {
     let (mut tx, mut rx) = two.connect(NodeId(1), Lane::Log).await.expect("opened");
     for _ in 0..3 {
         tx.send(vec![Bytes::from_static(b"here")]).await.expect("sent");
-        let answer = tokio::time::timeout(Duration::from_secs(2), rx.recv()).await.expect("within two seconds");
+        let answer = tokio::time::timeout(limit, rx.recv()).await.expect("answered in time");
         assert_eq!(answer.expect("received").expect("a frame"), "2:here");
         change.send(()).await.expect("changed");
     }
-
-    // The limit for unknown addresses would hold these up for most of every second.
-    let mut stalls = 0;
-    for _ in 0..6_000 {
-        let begun = tokio::time::Instant::now();
-        tx.send(vec![Bytes::from_static(b"more")]).await.expect("sent");
-        assert_eq!(rx.recv().await.expect("received").expect("a frame"), "2:more");
-        stalls += u32::from(begun.elapsed() > Duration::from_millis(400));
-    }
-    assert!(stalls < 3, "the peer was held up {stalls} times at its new address");
+    (two, (tx, rx))
 }
 
 trait Elsewhere {

@@ -66,7 +66,12 @@ impl Dev {
         fs::remove_file(&profile).ok();
         let log = root.join("dev.log");
         let errors = fs::File::create(&log).expect("a log");
-        let process = program(&home).args(["dev", "--dir"]).arg(&dir).stdout(Stdio::null()).stderr(errors).spawn();
+        let process = program(&home)
+            .args(["dev", "--shards", "2", "--dir"])
+            .arg(&dir)
+            .stdout(Stdio::null())
+            .stderr(errors)
+            .spawn();
         let mut dev = Self { process: process.expect("started"), home, dir };
         until("the profile is written once all nodes are ready", || {
             let ended = dev.process.try_wait().expect("a child");
@@ -211,7 +216,7 @@ fn an_admin_is_added_through_the_local_socket_of_a_node() {
     assert!(check().status.success(), "{:?}", check());
     let text = fs::read_to_string(&config).expect("read");
     for (from, to, expected) in [
-        ("shards = 8", "shards = 9", "cluster.shards: found 9, expected 8"),
+        ("shards = 2", "shards = 9", "cluster.shards: found 9, expected 2"),
         ("[cluster]", "[store]\nsegment_bytes = 1048576\n\n[cluster]", "store.segment_bytes: found 1048576, expected"),
     ] {
         fs::write(&config, text.replacen(from, to, 1)).expect("written");

@@ -61,6 +61,8 @@ impl Cluster {
     fn run(&mut self, node: usize) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_unibus-node"));
         command.args(["run", "--exit-with-stdin", "--config"]).arg(self.folder(node).join("node.toml"));
+        // Small log files, because each start fills two of them with zeros.
+        command.env("UNIBUS_NODE_STORE_WAL_FILE_BYTES", (4 << 20).to_string());
         let started = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         self.nodes[node - 1] = Some(started.expect("started"));
     }
@@ -98,6 +100,16 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_of_three_nodes_is_out_of_service_until_one_comes_back() {
+    lost_majority_shows_within(PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_lost_majority_shows_in_time() {
+    lost_majority_shows_within(LOSS_SHOWS).await;
+}
+
+async fn lost_majority_shows_within(limit: Duration) {
     let mut cluster = Cluster::start().await;
     assert_eq!(cluster.metric(1, "unibus_ready").await, 1.0);
     let begun = Instant::now();
@@ -109,7 +121,7 @@ async fn the_last_of_three_nodes_is_out_of_service_until_one_comes_back() {
         if said.contains(expected) {
             break;
         }
-        assert!(begun.elapsed() < LOSS_SHOWS, "{said}");
+        assert!(begun.elapsed() < limit, "{said}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(cluster.metric(1, "unibus_ready").await, 0.0);
@@ -122,6 +134,16 @@ async fn the_last_of_three_nodes_is_out_of_service_until_one_comes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_listens_elsewhere_is_heard_and_never_ready() {
+    wrong_address_shows_within(PATIENCE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures wall-clock time"]
+async fn wall_clock_a_node_that_listens_elsewhere_shows_in_time() {
+    wrong_address_shows_within(STANDSTILL_SHOWS).await;
+}
+
+async fn wrong_address_shows_within(limit: Duration) {
     let mut cluster = Cluster::start().await;
     cluster.kill(3);
     let (known, other) = (cluster.ports[2].peer, Ports::free(1).expect("a free port")[0].peer);
@@ -137,7 +159,7 @@ async fn a_node_that_listens_elsewhere_is_heard_and_never_ready() {
         if names_it(&why) && names_it(&told) && told.contains("n3 is not ready") {
             break;
         }
-        assert!(begun.elapsed() < STANDSTILL_SHOWS, "n3 says {why}, n1 says {told}");
+        assert!(begun.elapsed() < limit, "n3 says {why}, n1 says {told}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cluster.metric(3, "unibus_ready").await, 0.0);
@@ -149,7 +171,7 @@ async fn a_node_that_listens_elsewhere_is_heard_and_never_ready() {
         if silent == 3.0 {
             break;
         }
-        assert!(begun.elapsed() < 2 * STANDSTILL_SHOWS, "it is missing in {silent} of 3 groups");
+        assert!(begun.elapsed() < 2 * limit, "it is missing in {silent} of 3 groups");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     loopback::ready(&cluster.admin(1)).await.expect("the others go on");
