@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests use real sockets, processes and time")]
 
 mod client_port;
+mod dev;
 mod nodes;
 mod peer_port;
 mod plan_and_config;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use unibus_proto::limits::SHARDS_MAX;
 use unibus_proto::version::VERSION;
 
 use crate::setup::config::Override;
@@ -41,6 +42,7 @@ Once the cluster is running, check it with: unibusctl status";
 pub enum Command {
     /// Run a three-node cluster on this machine for development, and set up an admin user and a unibusctl profile named
     /// "dev" to connect to it
+    #[command(args = DevOptions::arguments())]
     Dev(Dev),
     /// Start a local cluster as `unibus-node dev` does, then demonstrate unibusctl by sending and reading an encrypted
     /// message
@@ -130,6 +132,30 @@ pub struct Dev {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     pub nodes: u8,
+}
+
+/// Arguments that `dev` has and `demo` does not.
+#[derive(Debug, Default, Args)]
+pub(super) struct DevOptions {
+    /// Number of shards of a new cluster [default: 8]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    pub shards: Option<u32>,
+    /// When the cluster is ready, print one line of JSON instead of the table: the nodes with their addresses and
+    /// process ids, the CA certificate, and the admin's identity file and profile
+    #[arg(long)]
+    pub json: bool,
+    /// With --json: read the commands `stop NODE...`, `kill NODE...` and `start NODE...` from standard input, and
+    /// answer each with one line of JSON when it is done. Shut the cluster down when standard input ends
+    #[arg(long, requires = "json")]
+    pub control: bool,
+}
+
+impl DevOptions {
+    /// The arguments, without a position in the help text, so that they follow those of [`Dev`].
+    fn arguments() -> Vec<clap::Arg> {
+        let command = Self::augment_args(clap::Command::new("dev").next_display_order(None));
+        command.get_arguments().cloned().collect()
+    }
 }
 
 /// Arguments of `plan`.

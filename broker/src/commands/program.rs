@@ -4,11 +4,12 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
+use unibus_proto::files::holds_secret;
 use unibus_proto::input::text;
 use unibus_proto::version::VERSION;
 
-use super::args::{Admin, CheckConfig, Cli, Command, Join, Recover, Run};
+use super::args::{Admin, CheckConfig, Cli, Command, DevOptions, Join, Recover, Run};
 use super::{admin_add, check_config, check_host, dev, join, owner, plan, probe, recover, restore, run};
 use crate::env::telemetry;
 use crate::setup::{config, resolve};
@@ -21,7 +22,11 @@ pub fn main() -> ExitCode {
 /// The whole program. It is in the library because an `async` function is compiled in the crate that runs it: a program
 /// of its own would compile the node a second time.
 pub fn main_with_version(version: &str) -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|refused| {
+    if std::env::args_os().any(|argument| holds_secret(&argument.to_string_lossy())) {
+        let message = "an argument holds credentials, which are not shown; expected a name or the path of a file";
+        Cli::command().error(ErrorKind::InvalidValue, message).exit();
+    }
+    let (cli, dev_options) = parse().unwrap_or_else(|refused| {
         if refused.kind() == ErrorKind::DisplayVersion {
             // A closed pipe is no failure.
             writeln!(std::io::stdout(), "unibus-node {version}").ok();
@@ -40,7 +45,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
         refused.exit()
     });
     let outcome = match cli.command {
-        Command::Dev(args) => block_on(dev::run(&args)),
+        Command::Dev(args) => block_on(dev::run_with(&args, &dev_options)),
         Command::Demo(args) => block_on(dev::demo(&args)),
         Command::Plan(args) => plan::run(&args),
         Command::CheckConfig(args) => check_node(&args),
@@ -69,6 +74,12 @@ pub fn main_with_version(version: &str) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn parse() -> Result<(Cli, DevOptions), clap::Error> {
+    let matches = Cli::command().try_get_matches()?;
+    let dev_options = matches.subcommand_matches("dev").map(DevOptions::from_arg_matches).transpose()?;
+    Ok((Cli::from_arg_matches(&matches)?, dev_options.unwrap_or_default()))
 }
 
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {

@@ -21,6 +21,10 @@ const PROFILES_MAX: usize = 1_000;
 /// The first admin.
 pub(super) struct Admin {
     pub handle: String,
+    /// The identity file that the profile names.
+    pub identity: PathBuf,
+    /// The CA certificate that the profile names.
+    pub ca: PathBuf,
     pub profile_name: String,
     pub profile_path: PathBuf,
     /// True if commands use the profile by default.
@@ -39,7 +43,14 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
         Err(FileError::Io { .. }) if !path.exists() => HANDLE.parse().map_err(|error| format!("{error}"))?,
         Err(error) => return Err(error.to_string()),
     };
-    let known = admin_add::find(&first.socket(), &handle).await?;
+    // Leaders may still be moving, above all on a busy machine.
+    let begun = tokio::time::Instant::now();
+    let known = loop {
+        match admin_add::find(&first.socket(), &handle).await {
+            Err(_) if begun.elapsed() < super::READY_PATIENCE => tokio::time::sleep(super::POLL_EVERY).await,
+            found => break found?,
+        }
+    };
     let note = match &known {
         None => {
             add(first, &path, handle.clone()).await?;
@@ -57,10 +68,10 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
     let identity = old.map(|old| old.identity).filter(|path| known.is_some() && path.exists()).unwrap_or(path);
     let note = note.filter(|_| identity.starts_with(dir));
     let profile_path = files::profile_path(&config, &profile_name);
-    Profile::new(identity, ca, nodes).save(&profile_path).map_err(|error| error.to_string())?;
+    Profile::new(identity.clone(), ca.clone(), nodes).save(&profile_path).map_err(|error| error.to_string())?;
     let current = fs::read_to_string(config.join("current")).unwrap_or_default();
     let is_default = profile_name == if current.trim().is_empty() { PROFILE } else { current.trim() };
-    Ok(Admin { handle: handle.to_string(), profile_name, profile_path, is_default, note })
+    Ok(Admin { handle: handle.to_string(), identity, ca, profile_name, profile_path, is_default, note })
 }
 
 async fn add(node: &Child, path: &Path, handle: Handle) -> Result<(), String> {

@@ -32,12 +32,14 @@ pub(super) struct Child {
     pub file: NodeFile,
     process: Process,
     restart_at: Option<tokio::time::Instant>,
+    /// True if the node was stopped on request, and so is not restarted automatically.
+    stopped: bool,
 }
 
 impl Child {
     pub fn start(folder: PathBuf, file: NodeFile) -> io::Result<Self> {
         let process = spawn(&folder, &file)?;
-        Ok(Self { folder, file, process, restart_at: None })
+        Ok(Self { folder, file, process, restart_at: None, stopped: false })
     }
 
     pub fn name(&self) -> &str {
@@ -45,7 +47,12 @@ impl Child {
     }
 
     pub fn pid(&self) -> u32 {
-        self.process.id().unwrap_or_default()
+        self.running_pid().unwrap_or_default()
+    }
+
+    /// The process id, unless the process is known to have ended.
+    pub fn running_pid(&self) -> Option<u32> {
+        self.process.id()
     }
 
     pub fn log_path(&self) -> String {
@@ -81,6 +88,21 @@ impl Child {
         }
     }
 
+    /// Kills the process if it still runs, and waits for its end. The node stays down until [`Self::restart`].
+    pub async fn kill(&mut self) {
+        self.stopped = true;
+        self.process.kill().await.ok();
+        fs::remove_file(self.folder.join("pid")).ok();
+    }
+
+    /// Starts a new process in place of one that has ended.
+    pub fn restart(&mut self) -> io::Result<()> {
+        self.process = spawn(&self.folder, &self.file)?;
+        self.restart_at = None;
+        self.stopped = false;
+        Ok(())
+    }
+
     fn watch(&mut self) -> io::Result<()> {
         match self.restart_at {
             None => {
@@ -91,8 +113,7 @@ impl Child {
                 }
             }
             Some(at) if at <= tokio::time::Instant::now() => {
-                self.process = spawn(&self.folder, &self.file)?;
-                self.restart_at = None;
+                self.restart()?;
                 eprintln!("{} is running again, pid {}", self.name(), self.pid());
             }
             Some(_) => {}
@@ -104,24 +125,23 @@ impl Child {
 /// Restarts nodes that end; returns only when a restart fails.
 pub(super) async fn supervise(children: &mut [Child]) -> Result<(), String> {
     loop {
-        for child in children.iter_mut() {
+        for child in children.iter_mut().filter(|child| !child.stopped) {
             child.watch().map_err(|error| format!("start {} again: {error}", child.name()))?;
         }
         tokio::time::sleep(WATCH_EVERY).await;
     }
 }
 
-/// Shuts all nodes down; kills those that take too long.
-pub(super) async fn stop_all(mut children: Vec<Child>) {
+/// Shuts the nodes down; kills those that take too long.
+pub(super) async fn stop(mut children: Vec<&mut Child>) {
     for child in &mut children {
         drop(child.process.stdin.take());
     }
-    for mut child in children {
+    for child in children {
         if tokio::time::timeout(STOP_PATIENCE, child.process.wait()).await.is_err() {
             eprintln!("{} did not stop within {} s and is killed", child.name(), STOP_PATIENCE.as_secs());
-            child.process.kill().await.ok();
         }
-        fs::remove_file(child.folder.join("pid")).ok();
+        child.kill().await;
     }
 }
 

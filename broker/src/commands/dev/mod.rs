@@ -8,6 +8,7 @@ mod admin;
 mod child;
 mod first_steps;
 pub mod loopback;
+mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,9 +18,11 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
+use unibus_proto::limits::SHARDS_DEFAULT;
 
-use super::args::Dev;
+use super::args::{Dev, DevOptions};
 use crate::api::admin::STARTING;
 use crate::env::SystemRng;
 use crate::os;
@@ -41,24 +44,38 @@ const HEADER_BYTES: u16 = 28;
 
 /// Runs the nodes until Ctrl-C.
 pub async fn run(args: &Dev) -> Result<(), String> {
-    run_cluster(args, None).await
+    run_with(args, &DevOptions::default()).await
+}
+
+/// Like [`run`], with all options of the command line.
+pub(super) async fn run_with(args: &Dev, options: &DevOptions) -> Result<(), String> {
+    run_cluster(args, options, None).await
 }
 
 /// Like [`run`], and sends and reads an encrypted message once the nodes are ready.
 pub async fn demo(args: &Dev) -> Result<(), String> {
-    run_cluster(args, Some(Unibusctl::find()?)).await
+    run_cluster(args, &DevOptions::default(), Some(Unibusctl::find()?)).await
 }
 
-async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> {
+async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) -> Result<(), String> {
     let dir = std::path::absolute(&args.dir).map_err(|error| format!("--dir {}: {error}", args.dir.display()))?;
     if args.fresh {
         wipe(&dir)?;
     }
     if !dir.exists() {
-        create(&dir, args.nodes)?;
+        create(&dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT))?;
     }
     let _lock = lock(&dir)?;
     let nodes = load(&dir, args.nodes)?;
+    let shards = nodes[0].1.cluster.shards;
+    if let Some(wanted) = options.shards.filter(|wanted| *wanted != shards) {
+        eprintln!(
+            "{} already has {shards} shards, which are kept; pass --fresh to delete them with all their data and \
+             create {wanted} shards",
+            dir.display()
+        );
+    }
+
     for (folder, file) in &nodes {
         child::wait_for_previous(folder, file).await?;
     }
@@ -66,23 +83,41 @@ async fn run_cluster(args: &Dev, demo: Option<Unibusctl>) -> Result<(), String> 
     for (folder, file) in nodes {
         children.push(Child::start(folder, file).map_err(|error| format!("start a node: {error}"))?);
     }
+
+    let (sender, commands) = unbounded_channel();
     let mut stop = Stop::new().map_err(|error| format!("listen for signals: {error}"))?;
     let outcome = tokio::select! {
         biased;
         () = stop.wait() => Ok(()),
-        outcome = serve(&dir, &mut children, demo) => outcome,
+        () = script::read_commands(sender), if options.control => Ok(()),
+        outcome = Box::pin(serve(&dir, &mut children, demo, options.json.then_some(commands))) => outcome,
     };
     eprintln!("stopping {} nodes", children.len());
-    child::stop_all(children).await;
+    child::stop(children.iter_mut().collect()).await;
     outcome
 }
 
-async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> Result<(), String> {
+/// Announces the cluster when it is ready, to a script if there are `commands`, and keeps the nodes running.
+async fn serve(
+    dir: &Path,
+    children: &mut [Child],
+    demo: Option<Unibusctl>,
+    commands: Option<UnboundedReceiver<String>>,
+) -> Result<(), String> {
     let begun = Instant::now();
-    let outside = wait_until_ready(async || look(children).await).await?;
+    let mut all: Vec<&mut Child> = children.iter_mut().collect();
+    let outside = wait_until_ready(async || look(&mut all).await).await?;
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure(dir, &inside).await?;
+    if let Some(commands) = commands {
+        if let Some(note) = &admin.note {
+            eprintln!("{note}");
+        }
+        print_outside(&outside);
+        return script::serve(children, &admin, commands).await;
+    }
+
     print_table(&inside, &admin, ready);
     let has_room = match demo {
         // The nodes keep running, so that the user can look for the cause.
@@ -90,10 +125,14 @@ async fn serve(dir: &Path, children: &mut [Child], demo: Option<Unibusctl>) -> R
         None => false,
     };
     first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
-    for (name, why) in &outside {
+    print_outside(&outside);
+    child::supervise(children).await
+}
+
+fn print_outside(outside: &BTreeMap<String, String>) {
+    for (name, why) in outside {
         eprintln!("\n{name} is not taking part in the cluster: {}", why.lines().next().unwrap_or_default());
     }
-    child::supervise(children).await
 }
 
 /// Waits for the nodes that take part in the cluster. Returns the others with the reason: they were removed, or no
@@ -129,7 +168,7 @@ async fn wait_until_ready(
 /// The nodes that take part according to those that are ready, and the reasons why the others are not ready.
 type Looked = (BTreeSet<String>, BTreeMap<String, String>);
 
-async fn look(children: &mut [Child]) -> Result<Looked, String> {
+async fn look(children: &mut [&mut Child]) -> Result<Looked, String> {
     let names: Vec<String> = children.iter().map(|child| child.name().to_owned()).collect();
     let (mut members, mut waiting) = (BTreeSet::new(), BTreeMap::new());
     for child in children {
@@ -160,14 +199,14 @@ fn wipe(dir: &Path) -> Result<(), String> {
     fs::remove_dir_all(dir).map_err(|error| format!("wipe {}: {error}", dir.display()))
 }
 
-fn create(dir: &Path, nodes: u8) -> Result<(), String> {
-    let cluster = cluster_file(nodes).map_err(|error| format!("find free ports: {error}"))?;
+fn create(dir: &Path, nodes: u8, shards: u32) -> Result<(), String> {
+    let cluster = cluster_file(nodes, shards).map_err(|error| format!("find free ports: {error}"))?;
     let fits = os::loopback_mtu().is_none_or(|mtu| mtu >= u32::from(LOOPBACK_MTU + HEADER_BYTES));
     let tuning = Tuning { initial_mtu: fits.then_some(LOOPBACK_MTU), ..Tuning::default() };
     plan::write(&cluster, dir, &SystemRng::default(), &tuning).map(drop).map_err(|error| error.to_string())
 }
 
-fn cluster_file(nodes: u8) -> io::Result<ClusterFile> {
+fn cluster_file(nodes: u8, shards: u32) -> io::Result<ClusterFile> {
     let host = |(number, ports): (usize, Ports)| Host {
         peer_port: ports.peer,
         client_port: ports.client,
@@ -176,7 +215,7 @@ fn cluster_file(nodes: u8) -> io::Result<ClusterFile> {
         ..Host::new(&format!("n{number}"), LOOPBACK)
     };
     let hosts = (1..).zip(Ports::free(nodes.into())?).map(host).collect();
-    Ok(ClusterFile { shards: unibus_proto::limits::SHARDS_DEFAULT, node: hosts })
+    Ok(ClusterFile { shards, node: hosts })
 }
 
 fn lock(dir: &Path) -> Result<File, String> {

@@ -1,0 +1,94 @@
+//! `dev` for scripts and tests: the cluster as a line of JSON (`--json`), and commands on standard input (`--control`).
+
+use std::io::Write;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+
+use super::admin::Admin;
+use super::child::{self, Child};
+
+/// Forwards the lines of standard input, and returns when it ends.
+pub(super) async fn read_commands(commands: UnboundedSender<String>) {
+    let mut lines = BufReader::new(tokio::io::stdin()).split(b'\n');
+    while let Ok(Some(line)) = lines.next_segment().await {
+        commands.send(String::from_utf8_lossy(&line).into_owned()).ok();
+    }
+}
+
+/// Prints the ready line, then supervises the nodes and answers each command with one line. Returns only on a failure.
+pub(super) async fn serve(
+    children: &mut [Child],
+    admin: &Admin,
+    mut commands: UnboundedReceiver<String>,
+) -> Result<(), String> {
+    let mut answer = describe(children, admin);
+    loop {
+        writeln!(std::io::stdout(), "{answer}").map_err(|error| format!("write to standard output: {error}"))?;
+
+        let command = tokio::select! {
+            biased;
+            failure = child::supervise(children) => return failure,
+            Some(command) = commands.recv() => command,
+        };
+        answer = match execute(&command, children).await {
+            Ok(()) => describe(children, admin),
+            Err(why) => json!({ "error": why }),
+        };
+    }
+}
+
+fn describe(children: &[Child], admin: &Admin) -> Value {
+    let node = |child: &Child| {
+        json!({
+            "name": child.name(),
+            "pid": child.running_pid(),
+            "client": child.file.listen.client,
+            "admin": child.file.listen.admin,
+            "peer": child.file.listen.peer,
+            "dir": child.folder.to_string_lossy(),
+        })
+    };
+    let nodes: Vec<Value> = children.iter().map(node).collect();
+    json!({
+        "nodes": nodes,
+        "ca": admin.ca.to_string_lossy(),
+        "identity": admin.identity.to_string_lossy(),
+        "profile": admin.profile_name,
+    })
+}
+
+async fn execute(command: &str, children: &mut [Child]) -> Result<(), String> {
+    let words: Vec<&str> = command.split_whitespace().collect();
+    match words.as_slice() {
+        ["stop", names @ ..] => child::stop(select(children, names)?).await,
+        ["kill", names @ ..] => {
+            for child in select(children, names)? {
+                child.kill().await;
+            }
+        }
+        ["start", names @ ..] => start(select(children, names)?).await?,
+        _ => return Err(format!("found the command {command:?}, expected stop, kill or start, as in \"stop n1\"")),
+    }
+    Ok(())
+}
+
+/// Returns the nodes with these names. An unknown name is an error, and so is an empty list.
+fn select<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a mut Child>, String> {
+    let known: Vec<&str> = children.iter().map(Child::name).collect();
+    if names.is_empty() || names.iter().any(|name| !known.contains(name)) {
+        return Err(format!("found the nodes {:?}, expected one or more of: {}", names.join(" "), known.join(" ")));
+    }
+    Ok(children.iter_mut().filter(|child| names.contains(&child.name())).collect())
+}
+
+/// Starts all of the nodes before it waits for any, because a node is only ready with a quorum.
+async fn start(mut children: Vec<&mut Child>) -> Result<(), String> {
+    for child in &mut children {
+        if child.try_ended().is_some() {
+            child.restart().map_err(|error| format!("start {}: {error}", child.name()))?;
+        }
+    }
+    super::wait_until_ready(async || super::look(&mut children).await).await.map(drop)
+}
