@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -42,24 +41,22 @@ func withNode(m *testing.M) error {
 	}
 	os.Setenv("HOME", home)
 
-	node := exec.Command(filepath.Join(bin, "unibus-node"), "dev", "--nodes", "1", "--dir", filepath.Join(home, "dev"))
-	output, err := node.StdoutPipe()
-	node.Stderr = node.Stdout
-	if err = errors.Join(err, node.Start()); err != nil {
+	dev := exec.Command(filepath.Join(bin, "unibus-node"), "dev", "--json", "--control", "--nodes", "1",
+		"--dir", filepath.Join(home, "dev"))
+	dev.Stderr = os.Stderr
+	input := ok(dev.StdinPipe())
+	output := ok(dev.StdoutPipe())
+	if err := dev.Start(); err != nil {
 		return err
 	}
-	defer node.Wait()
-	defer node.Process.Signal(os.Interrupt)
+	defer dev.Wait()
+	defer input.Close()
 
-	var printed strings.Builder
-	for lines := bufio.NewScanner(output); lines.Scan(); {
-		if printed.WriteString(lines.Text() + "\n"); strings.Contains(lines.Text(), "Ctrl-C") {
-			go io.Copy(io.Discard, output)
-			m.Run()
-			return nil
-		}
+	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
+		return fmt.Errorf("read the ready line of unibus-node dev: %w", err)
 	}
-	return fmt.Errorf("the node has not started:\n%s", &printed)
+	m.Run()
+	return nil
 }
 
 // ok unwraps the result of a step that sets a test up.

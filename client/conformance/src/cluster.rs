@@ -2,25 +2,26 @@
 
 use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::net::{TcpListener, UdpSocket};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::process::{Child, Command};
+use tokio::net::TcpListener;
+use tokio::process::Command;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::check::{Checked, TIMEOUT, eventually, require};
+use crate::check::{Checked, TIMEOUT, require};
+use crate::dev::{Dev, Node};
 use crate::line::Line;
 
 /// Number of nodes.
 pub const NODES: usize = 3;
+const ALL_NODES: &str = "n1 n2 n3";
 /// The cluster's admin, who is a member of no room unless a scenario adds that user.
 pub const ADMIN: &str = "admin";
 
@@ -38,22 +39,12 @@ pub struct User {
 pub struct Cluster {
     bin: PathBuf,
     dir: PathBuf,
-    nodes: Vec<Node>,
-    /// Number of restores, which names the folder of the current plan.
+    dev: Mutex<Dev>,
+    nodes: RefCell<Vec<Node>>,
+    /// Number of restores, which names the folder of the nodes that were lost last.
     restores: Cell<u32>,
     relays: RefCell<JoinSet<()>>,
     pub admin: User,
-}
-
-struct Node {
-    name: String,
-    /// The port that clients are told.
-    client_port: u16,
-    /// The port on which the node listens while a relay has `client_port`.
-    hidden_port: u16,
-    peer_port: u16,
-    admin_port: u16,
-    process: RefCell<Option<Child>>,
 }
 
 /// Prepares a program that sees no credentials and no files of the user who runs the suite.
@@ -69,52 +60,29 @@ pub fn isolated(program: impl AsRef<OsStr>, home: &Path) -> Command {
     command
 }
 
-/// Returns ports that are free for TCP and UDP. They lie below the range of outgoing connections, one of which could
-/// otherwise take the port of a killed node.
-fn free_ports(count: usize) -> Checked<Vec<u16>> {
-    let first = 10_000 + (std::process::id() % 500) as u16 * 20;
-    let is_free =
-        |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok() && UdpSocket::bind(("127.0.0.1", *port)).is_ok();
-    let ports: Vec<u16> = (first..32_768).filter(is_free).take(count).collect();
-    require(ports.len() == count, format!("found {} free ports on loopback, expected {count}", ports.len()))?;
-    Ok(ports)
-}
-
 impl Cluster {
     /// Starts a cluster with the programs in `bin` and its files in `dir`.
     pub async fn start(bin: &Path, dir: &Path) -> Checked<Self> {
-        let node = |(index, ports): (usize, &[u16])| Node {
-            name: format!("n{}", index + 1),
-            client_port: ports[0],
-            hidden_port: ports[1],
-            peer_port: ports[2],
-            admin_port: ports[3],
-            process: RefCell::default(),
-        };
-        let cluster = Self {
-            bin: bin.into(),
-            dir: dir.into(),
-            nodes: free_ports(NODES * 4)?.chunks(4).enumerate().map(node).collect(),
-            restores: Cell::new(0),
-            relays: RefCell::default(),
-            admin: User { name: ADMIN.into(), bundle: None, home: dir.join(ADMIN) },
-        };
+        let admin = User { name: ADMIN.into(), bundle: None, home: dir.join(ADMIN) };
+        fs::create_dir(&admin.home)?;
 
         // With one shard for each node, every fault hits a leader.
-        let mut hosts = format!("shards = {NODES}\n");
-        for Node { name, client_port, peer_port, admin_port, .. } in &cluster.nodes {
-            hosts += &format!(
-                "[[node]]\nname = \"{name}\"\nhost = \"127.0.0.1\"\ndata_dir = \"data\"\nclient_port = {client_port}\n\
-                 peer_port = {peer_port}\nadmin_port = {admin_port}\n"
-            );
-        }
-        fs::write(dir.join("cluster.toml"), hosts)?;
-        cluster.node_command("plan cluster.toml --out plan-0").await?;
-        cluster.start_all().await?;
+        let mut command = isolated(bin.join("unibus-node"), &admin.home);
+        command.args(["dev", "--shards", &NODES.to_string(), "--dir"]).arg(dir.join("dev"));
+        let (dev, nodes) = Dev::start(command).await?;
+        Ok(Self {
+            bin: bin.into(),
+            dir: dir.into(),
+            dev: Mutex::new(dev),
+            nodes: RefCell::new(nodes),
+            restores: Cell::new(0),
+            relays: RefCell::default(),
+            admin,
+        })
+    }
 
-        cluster.create_profile(&cluster.admin).await?;
-        cluster.node_command(&format!("admin add --config plan-0/n1/node.toml --key {ADMIN}/{ADMIN}.pub")).await?;
-        Ok(cluster)
+    fn nodes(&self) -> Vec<Node> {
+        self.nodes.borrow().clone()
     }
 
     /// Creates a user with a credential bundle.
@@ -136,9 +104,9 @@ impl Cluster {
     async fn create_profile(&self, user: &User) -> Checked {
         let name = &user.name;
         fs::create_dir(&user.home)?;
-        fs::copy(self.dir.join("plan-0/n1/client-ca.crt"), user.home.join("ca.crt"))?;
+        fs::copy(self.dir.join("dev/n1/client-ca.crt"), user.home.join("ca.crt"))?;
         self.ctl(user, &format!("identity new {name} --out .")).await?;
-        let nodes: String = self.nodes.iter().map(|node| format!(" --node 127.0.0.1:{}", node.client_port)).collect();
+        let nodes: String = self.nodes().iter().map(|node| format!(" --node {}", node.client)).collect();
         self.ctl(user, &format!("profile add {name} --identity {name}.identity --ca ca.crt{nodes}")).await.map(drop)
     }
 
@@ -158,55 +126,36 @@ impl Cluster {
         output(isolated(self.bin.join("unibus-node"), &self.dir), "unibus-node", arguments).await.map(drop)
     }
 
-    /// Starts the nodes that do not run, and waits until all are ready.
-    pub async fn start_all(&self) -> Checked {
-        for node in self.nodes.iter().filter(|node| node.process.borrow().is_none()) {
-            let log = File::options().create(true).append(true).open(self.log_of(node))?;
-            let config = format!("plan-{}/{}/node.toml", self.restores.get(), node.name);
-            let port = if self.relays.borrow().is_empty() { node.client_port } else { node.hidden_port };
-            let mut command = isolated(self.bin.join("unibus-node"), &self.dir);
-            command.args(["run", "--config", &config, "--listen-client", &format!("127.0.0.1:{port}")]);
-            // The kernel sends SIGHUP to a stopped process if the shell that started its process group exits.
-            command.process_group(0).arg("--exit-with-stdin").stdin(Stdio::piped());
-            node.process.replace(Some(command.stdout(log.try_clone()?).stderr(log).spawn()?));
-        }
-        for node in &self.nodes {
-            let is_ready = async || {
-                if let Some(status) = node.exit_status()? {
-                    let log = fs::read_to_string(self.log_of(node))?;
-                    let last = log.lines().last().unwrap_or_default();
-                    return Err(format!("{} has ended ({status}); its last line is: {last}", node.name).into());
-                }
-                Ok(node.is_ready().await.unwrap_or(false))
-            };
-            eventually(&format!("{} is ready", node.name), is_ready).await?;
+    /// Runs a command of `dev` for the named nodes. Fails if a node has crashed, which a restart by `dev` would hide.
+    async fn control(&self, verb: &str, names: &str) -> Checked {
+        let nodes = self.dev.lock().await.run(&format!("{verb} {names}")).await?;
+        for (before, now) in self.nodes.replace(nodes.clone()).iter().zip(&nodes) {
+            let is_killed = verb == "kill" && names.contains(&now.name);
+            let complaint = format!("{} has ended by itself; --keep keeps its log", now.name);
+            require(is_killed || before.pid.is_none() || before.pid == now.pid, complaint)?;
         }
         Ok(())
     }
 
-    fn log_of(&self, node: &Node) -> PathBuf {
-        self.dir.join(format!("{}.log", node.name))
+    /// Starts the nodes that do not run, and waits until all are ready.
+    async fn start_all(&self) -> Checked {
+        self.control("start", ALL_NODES).await
     }
 
     /// Kills a node with SIGKILL.
     pub async fn kill(&self, node: usize) -> Checked {
-        if let Some(mut process) = self.nodes[node].process.take() {
-            process.kill().await?;
-        }
-        Ok(())
+        self.control("kill", &self.nodes()[node].name).await
     }
 
     /// Sends a signal to a node, if it runs.
     pub fn signal(&self, node: usize, signal: Signal) -> Checked {
-        let id = self.nodes[node].process.borrow().as_ref().and_then(Child::id);
-        Ok(id.and_then(|id| Pid::from_raw(id as i32)).map_or(Ok(()), |pid| kill_process(pid, signal))?)
+        let Node { name, pid, .. } = &self.nodes()[node];
+        let sent = pid.and_then(Pid::from_raw).map_or(Ok(()), |pid| kill_process(pid, signal));
+        Ok(sent.map_err(|why| format!("signal {name}: {why}; --keep keeps its log"))?)
     }
 
     async fn kill_all(&self) -> Checked {
-        for node in 0..NODES {
-            self.kill(node).await?;
-        }
-        Ok(())
+        self.control("kill", ALL_NODES).await
     }
 
     /// Takes a backup for [`restore`](Self::restore).
@@ -217,18 +166,33 @@ impl Cluster {
     /// Replaces all nodes by new ones with the data of the last backup and the same addresses.
     pub async fn restore(&self) -> Checked {
         self.kill_all().await?;
-        let plan = self.restores.get() + 1;
-        self.node_command(&format!("restore backup --hosts cluster.toml --out plan-{plan} --ca plan-0/ca")).await?;
-        self.restores.set(plan);
+
+        let mut hosts = format!("shards = {NODES}\n");
+        for Node { name, client, peer, admin, .. } in self.nodes() {
+            let [client, peer, admin] = [client, peer, admin].map(|address| address.port());
+            hosts += &format!(
+                "[[node]]\nname = \"{name}\"\nhost = \"127.0.0.1\"\ndata_dir = \"data\"\nclient_port = {client}\n\
+                 peer_port = {peer}\nadmin_port = {admin}\n"
+            );
+        }
+        fs::write(self.dir.join("cluster.toml"), hosts)?;
+        self.restores.set(self.restores.get() + 1);
+        let lost = format!("lost-{}", self.restores.get());
+        fs::rename(self.dir.join("dev"), self.dir.join(&lost))?;
+        self.node_command(&format!("restore backup --hosts cluster.toml --out dev --ca {lost}/ca")).await?;
+        fs::copy(self.dir.join(&lost).join("admin.identity"), self.dir.join("dev/admin.identity"))?;
+
         self.start_all().await
     }
 
     /// Restarts the nodes behind relays that have their addresses, so that no client can avoid the line.
     pub async fn put_behind(&self, line: &Arc<Line>) -> Checked {
         self.kill_all().await?;
-        for node in &self.nodes {
-            let listener = tokio::net::TcpListener::bind(("127.0.0.1", node.client_port)).await?;
-            self.relays.borrow_mut().spawn(line.clone().relay(listener, node.hidden_port));
+        for node in self.nodes() {
+            // Peers use UDP, so the TCP port of that number is free.
+            listen_for_clients(&node, node.peer.port())?;
+            let listener = TcpListener::bind(node.client).await?;
+            self.relays.borrow_mut().spawn(line.clone().relay(listener, node.peer.port()));
         }
         self.start_all().await
     }
@@ -239,6 +203,7 @@ impl Cluster {
         if !relays.is_empty() {
             relays.shutdown().await;
             self.kill_all().await?;
+            self.nodes().iter().try_for_each(|node| listen_for_clients(node, node.client.port()))?;
         }
         for node in 0..NODES {
             self.signal(node, Signal::CONT)?;
@@ -247,18 +212,22 @@ impl Cluster {
     }
 }
 
-impl Node {
-    fn exit_status(&self) -> Checked<Option<ExitStatus>> {
-        Ok(self.process.borrow_mut().as_mut().map_or(Ok(None), Child::try_wait)?)
+impl Drop for Cluster {
+    /// Nodes that shut down in order would still write to the directory while it is deleted.
+    fn drop(&mut self) {
+        for node in 0..NODES {
+            self.signal(node, Signal::KILL).ok();
+        }
     }
+}
 
-    async fn is_ready(&self) -> Checked<bool> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.admin_port)).await?;
-        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer.split(' ').nth(1) == Some("200"))
-    }
+/// Sets the port on which a node listens from its next start on. The address that clients are told stays the same.
+fn listen_for_clients(node: &Node, port: u16) -> Checked {
+    let path = node.dir.join("node.toml");
+    let config = fs::read_to_string(&path)?;
+    // The table `listen` precedes the list of all nodes.
+    let line = config.lines().find(|line| line.starts_with("client = ")).ok_or("node.toml has no listen.client")?;
+    Ok(fs::write(path, config.replacen(line, &format!("client = \"127.0.0.1:{port}\""), 1))?)
 }
 
 async fn output(mut command: Command, program: &str, arguments: &str) -> Checked<String> {

@@ -5,6 +5,7 @@
 mod bench;
 mod check;
 mod cluster;
+mod dev;
 mod driver;
 mod line;
 mod ops;

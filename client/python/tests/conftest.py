@@ -2,15 +2,17 @@
 
 import itertools
 import os
-import re
-import signal
-import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
-from support import BIN, Cluster, ctl, wait_until
+from support import BIN, CHECKOUT, Cluster, ctl
 
 import unibus
+
+sys.path.append(str(CHECKOUT / "chaos"))
+from dev_cluster import DevCluster
 
 numbers = itertools.count()
 
@@ -23,21 +25,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         del os.environ[name]
     os.environ["HOME"] = str(home)
 
-    output = home / "dev.out"
-    with output.open("w") as file:
-        dev = subprocess.Popen([BIN / "unibus-node", "dev", "--nodes", "1"], cwd=home, stdout=file, stderr=file)
+    dev = DevCluster(BIN, home, os.environ, "--nodes", "1")
     try:
-        wait_until(lambda: "Ctrl-C" in output.read_text() or dev.poll() is not None)
-        assert dev.poll() is None, output.read_text()
-        started = Cluster(home, re.findall(r"127\.0\.0\.1:\d+", ctl("profile", "show"))[0])
+        [node] = dev.state["nodes"]
+        started = Cluster(home, node["client"], Path(dev.state["ca"]), node["pid"])
         ctl("identity", "new", "bob", cwd=home)
         ctl("user", "add", "bob", "--key", home / "bob.pub")
         ctl("profile", "add", "bob", "--identity", home / "bob.identity", "--ca", started.ca, "--node", started.address)
         ctl("--profile", "bob", "whoami")
         yield started
     finally:
-        dev.send_signal(signal.SIGINT)
-        dev.wait()
+        dev.close()
 
 
 @pytest.fixture(scope="session")

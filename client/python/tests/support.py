@@ -29,23 +29,20 @@ TIMEOUT = 90
 class Cluster:
     home: Path
     address: str
-
-    @property
-    def ca(self) -> Path:
-        return self.home / "unibus-dev/n1/client-ca.crt"
+    ca: Path
+    pid: int
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
         """Freezes the node, so that no call gets an answer."""
-        node = int((self.home / "unibus-dev/n1/pid").read_text().split()[0])
-        os.kill(node, signal.SIGSTOP)
+        os.kill(self.pid, signal.SIGSTOP)
         try:
             # The other threads go on answering until the main one has taken the signal.
-            while "T (stopped)" not in Path(f"/proc/{node}/status").read_text():
+            while "T (stopped)" not in Path(f"/proc/{self.pid}/status").read_text():
                 time.sleep(0.005)
             yield
         finally:
-            os.kill(node, signal.SIGCONT)
+            os.kill(self.pid, signal.SIGCONT)
 
 
 def ctl(*arguments: str | Path, cwd: Path | None = None) -> str:

@@ -26,24 +26,19 @@ for (const name of Object.keys(process.env).filter((name) => /^(UNIBUS_|XDG_|CRE
 }
 process.env["HOME"] = home;
 
-const dev = spawn(join(bin, "unibus-node"), ["dev", "--nodes", "1", "--dir", join(home, "dev")], {
-  stdio: ["ignore", "pipe", "inherit"],
-});
-process.on("exit", () => dev.kill("SIGINT"));
-await new Promise((resolve, reject) => {
-  createInterface({ input: dev.stdout }).on("line", (line) => {
-    if (line.includes("Ctrl-C")) {
-      resolve(line);
-    }
-  });
+const devOptions = ["--json", "--control", "--nodes", "1", "--dir", join(home, "dev")];
+const dev = spawn(join(bin, "unibus-node"), ["dev", ...devOptions], { stdio: ["pipe", "pipe", "inherit"] });
+const readyLine = await new Promise<string>((resolve, reject) => {
+  createInterface({ input: dev.stdout }).once("line", resolve);
   dev.on("exit", () => reject(new Error("the cluster has ended before it was ready")));
 });
+const [{ pid }] = (JSON.parse(readyLine) as { nodes: [{ pid: number }] }).nodes;
 
 /** The admin's connection. */
 export const bus = await connect("dev");
 
 after(async () => {
-  dev.kill("SIGINT");
+  dev.stdin.end();
   await once(dev, "exit");
   rmSync(home, { recursive: true });
 });
@@ -97,7 +92,6 @@ export async function failure(call: Promise<unknown>): Promise<UnibusError> {
 
 /** Runs `work` while the node answers nothing. */
 export async function duringOutage(work: () => Promise<void>): Promise<void> {
-  const pid = Number.parseInt(readFileSync(join(home, "dev/n1/pid"), "utf8"));
   process.kill(pid, "SIGSTOP");
   try {
     // The other threads go on answering until the main one has taken the signal.
