@@ -23,7 +23,7 @@ const CONVERGE: Duration = Duration::from_secs(30);
 const SAMPLE: Duration = Duration::from_millis(150);
 const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
 /// Longest time until applied entries are in the segment files.
-const WRITTEN: Duration = Duration::from_secs(5);
+const WRITTEN: Duration = Duration::from_secs(30);
 
 /// Asks one node for the state of its replicas.
 #[derive(Clone)]

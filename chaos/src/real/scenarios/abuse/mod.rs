@@ -5,6 +5,8 @@ mod attack;
 mod peer;
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -24,6 +26,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 const LOOK: Duration = Duration::from_millis(100);
 /// Time in which a port must have cleared the remains of an attack.
 const AFTERMATH: Duration = Duration::from_secs(1);
+/// Time without an acknowledgement after which publishing counts as stuck, also on a busy machine.
+const STUCK: Duration = Duration::from_secs(60);
 
 /// Settings of the scenario.
 #[derive(Clone, Debug)]
@@ -121,7 +125,7 @@ async fn play(config: &AbuseConfig, stage: &mut Stage, report: &mut AbuseReport)
     load.start();
     // The first messages open the publishers, and are not measured.
     tokio::time::sleep(AFTERMATH).await;
-    report.rate = rate(stage, tokio::time::sleep(config.for_each)).await;
+    report.rate = rate(stage, config.for_each).await;
     for attack in Attack::ALL {
         let act = act(attack, config, stage).await?;
         eprintln!(
@@ -132,7 +136,7 @@ async fn play(config: &AbuseConfig, stage: &mut Stage, report: &mut AbuseReport)
             report.rate,
             act.growth_mib
         );
-        if act.rate < report.rate * config.rate_share_min {
+        if act.rate == 0.0 || act.rate < report.rate * config.rate_share_min {
             let what = format!("{}: {:.0} msg/s, {:.0} before", attack.name(), act.rate, report.rate);
             report.violations.push(Violation { invariant: "publishing goes on under abuse", what });
         }
@@ -163,47 +167,51 @@ async fn act(attack: Attack, config: &AbuseConfig, stage: &Stage) -> Result<Act,
     let targets: Vec<Target> = targets.collect::<Result<_, String>>()?;
     let memory = || stage.floor.nodes.iter().map(|node| node.process.resident_bytes()).collect::<Vec<_>>();
     let before = memory();
-    let mut attackers = JoinSet::new();
+
+    let connections = Arc::new(AtomicUsize::new(0));
+    let mut attackers = JoinSet::<()>::new();
     for number in 0..config.attackers {
-        let (target, until) = (targets[number % targets.len()].clone(), config.for_each);
+        let target = targets[number % targets.len()].clone();
+        let connections = connections.clone();
         attackers.spawn(async move {
-            let mut connections = 0;
-            let attacks = async {
-                loop {
-                    connections += 1;
-                    // However it ends, the next one follows.
-                    drop(attack.once(&target).await);
-                    tokio::time::sleep(PAUSE).await;
-                }
-            };
-            drop(tokio::time::timeout(until, attacks).await);
-            connections
+            loop {
+                connections.fetch_add(1, Ordering::Relaxed);
+                // However it ends, the next one follows.
+                drop(attack.once(&target).await);
+                tokio::time::sleep(PAUSE).await;
+            }
         });
     }
+
     let mut growth = 0;
-    let watched = async {
-        let ended = attackers.join_all();
-        tokio::pin!(ended);
-        loop {
-            tokio::select! {
-                connections = &mut ended => return connections.into_iter().sum(),
-                () = tokio::time::sleep(LOOK) => {
-                    let grown = memory().iter().zip(&before).map(|(now, before)| now.saturating_sub(*before)).max();
-                    growth = growth.max(grown.unwrap_or_default());
-                }
+    let mut measured = std::pin::pin!(rate(stage, config.for_each));
+    let rate = loop {
+        tokio::select! {
+            rate = &mut measured => break rate,
+            () = tokio::time::sleep(LOOK) => {
+                let grown = memory().iter().zip(&before).map(|(now, before)| now.saturating_sub(*before)).max();
+                growth = growth.max(grown.unwrap_or_default());
             }
         }
     };
-    let mut connections = 0;
-    let rate = rate(stage, async { connections = watched.await }).await;
-    Ok(Act { attack, connections, rate, growth_mib: growth / MIB })
+    attackers.shutdown().await;
+    Ok(Act { attack, connections: connections.load(Ordering::Relaxed), rate, growth_mib: growth / MIB })
 }
 
-/// Messages per second that are acknowledged while `lasts` runs.
-async fn rate(stage: &Stage, lasts: impl Future<Output = ()>) -> f64 {
-    let from = stage.recorder.now_nanos();
-    lasts.await;
-    let to = stage.recorder.now_nanos();
-    let acked = stage.recorder.history().acked().filter(|(_, at, _)| (from..to).contains(at)).count();
-    acked as f64 / Duration::from_nanos(to - from).as_secs_f64()
+/// Measures the acknowledged messages per second for `duration`, and then until the next acknowledgement. Returns 0 if
+/// that does not come, so that stuck publishing differs from slow publishing.
+async fn rate(stage: &Stage, duration: Duration) -> f64 {
+    let acked_since = |from: u64| stage.recorder.history().acked().filter(|(_, at, _)| *at >= from).count();
+    let time_since = |from: u64| Duration::from_nanos(stage.recorder.now_nanos() - from);
+    let begun = stage.recorder.now_nanos();
+    tokio::time::sleep(duration).await;
+
+    let ended = stage.recorder.now_nanos();
+    while acked_since(ended) == 0 {
+        if time_since(ended) > STUCK {
+            return 0.0;
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+    acked_since(begun) as f64 / time_since(begun).as_secs_f64()
 }
