@@ -11,7 +11,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import socket
 import statistics
 import subprocess
@@ -20,10 +19,11 @@ import tempfile
 import time
 from pathlib import Path
 
+from dev_cluster import DevCluster
+
 BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parent.parent / "target/release"))
 MIB = 1 << 20
 TICKS = os.sysconf("SC_CLK_TCK")
-READY_PATIENCE = 60
 # Seconds between runs, so that none pays for the one before: the kernel writes out, the nodes prepare files of their log.
 PAUSE = 3
 
@@ -42,29 +42,21 @@ class Cluster:
 
     def __exit__(self, *_):
         if self.dev:
-            self.stop(signal.SIGINT)
+            self.stop()
         shutil.rmtree(self.root)
 
     def start(self):
         """Starts the nodes, and returns the seconds until all of them were ready."""
-        begun, command = time.monotonic(), [BIN / "unibus-node", "dev", "--dir", self.root / "dev"]
-        said = self.root / "said"
-        with said.open("w") as errors:
-            self.dev = subprocess.Popen(command, env=self.env, stdout=subprocess.PIPE, stderr=errors, text=True)
-        if "ready after" not in self.dev.stdout.readline():
-            sys.exit(f"start three nodes: {said.read_text()}")
+        begun = time.monotonic()
+        self.dev = DevCluster(BIN, self.root, self.env)
         return time.monotonic() - begun
 
-    def stop(self, how):
-        if how == signal.SIGKILL:
-            for pid in self.pids():
-                os.kill(pid, how)
-        self.dev.send_signal(how)
-        self.dev.communicate()  # Its nodes may end later; the next start waits for them.
+    def stop(self):
+        self.dev.close()
         self.dev = None
 
     def pids(self):
-        return [int(file.read_text()) for file in sorted(self.root.glob("dev/n*/pid"))]
+        return self.dev.pids()
 
     def bench(self, line):
         os.sync()
@@ -167,7 +159,8 @@ def restart(cluster):
     size = sum(file.stat().st_size for file in cluster.root.glob("dev/n1/data/groups/**/*") if file.is_file())
     if size < 1 << 30:
         cluster.bench("publish --size 16384 --publishers 8 --in-flight 128 --count 66000")
-    cluster.stop(signal.SIGKILL)
+    cluster.dev.do("kill n1 n2 n3")
+    cluster.stop()
     return [cluster.start()]
 
 
@@ -292,7 +285,7 @@ def backup_and_restore(cluster):
     os.sync()
     taken = 10240 / (time.monotonic() - begun)
 
-    cluster.stop(signal.SIGINT)
+    cluster.stop()
     shutil.rmtree(cluster.root / "dev")
     hosts.write_text('[[node]]\nname = "n1"\nhost = "127.0.0.1"\n')
     begun = time.monotonic()

@@ -14,7 +14,7 @@ run() {
 
 cargo build --release --workspace --locked || exit 3
 run .ci/deny
-run .ci/smoke
+JUDGE_SPEED=1 run .ci/smoke
 run "$chaos" sim --seeds "${SEEDS:-1500}" --first-seed "$((night * 100000))" --jobs 2 "${ledger[@]}"
 run "$chaos" run --all --seed "$night" --report target/chaos-report "${ledger[@]}"
 run "$chaos" power --rounds 100 --seed "$night" "${ledger[@]}"

@@ -9,7 +9,6 @@ import argparse
 import json
 import os
 import re
-import signal
 import statistics
 import subprocess
 import sys
@@ -19,6 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+from dev_cluster import DevCluster
 
 BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parent.parent / "target/release"))
 GROWTH = 10
@@ -45,31 +46,21 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._environment = {"HOME": str(folder), "PATH": os.environ["PATH"]}
-        self._dev = self._start()
+        self._dev = DevCluster(BIN, self._folder, self._environment)
         self._clients: list[subprocess.Popen[str]] = []
-
-    def _start(self) -> "subprocess.Popen[str]":
-        command = [str(BIN / "unibus-node"), "dev", "--dir", str(self._folder / "dev")]
-        said = self._folder / "said"
-        with said.open("w") as errors:
-            dev = subprocess.Popen(command, env=self._environment, stdout=subprocess.PIPE, stderr=errors, text=True)
-        if not dev.stdout or "ready after" not in dev.stdout.readline():
-            sys.exit(f"start three nodes: {said.read_text()}")
-        return dev
 
     def stop(self) -> None:
         """Stops the nodes, and the clients that a failure has left running."""
         for client in self._clients:
             client.kill()
             client.wait()
-        self._dev.send_signal(signal.SIGINT)
-        self._dev.wait()
+        self._dev.close()
 
     def restart_seconds(self) -> float:
         """Stops all nodes, and returns the time from their start until they are ready."""
         self.stop()
         begun = time.monotonic()
-        self._dev = self._start()
+        self._dev = DevCluster(BIN, self._folder, self._environment)
         return time.monotonic() - begun
 
     def start_ctl(self, line: str, service: str = "") -> "subprocess.Popen[str]":
@@ -92,8 +83,7 @@ class Cluster:
 
     def _of_nodes(self, name: str) -> list[str]:
         """A file of /proc for each node."""
-        pids = [int(file.read_text()) for file in self._folder.glob("dev/n*/pid")]
-        return [Path(f"/proc/{pid}/{name}").read_text() for pid in pids]
+        return [Path(f"/proc/{pid}/{name}").read_text() for pid in self._dev.pids()]
 
     def memory_mib(self) -> float:
         """The resident memory of the node that uses most."""

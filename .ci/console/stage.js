@@ -2,7 +2,7 @@
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -32,7 +32,7 @@ export class Stage {
   static async with(play) {
     const stage = new Stage();
     try {
-      await lineOf(stage.start("unibus-node dev --dir dev"), /Ctrl-C stops the nodes/);
+      await stage.#startCluster();
       stage.browser = await chromium.launch({ executablePath: process.env.CHROMIUM });
       await play(stage);
     } finally {
@@ -60,9 +60,30 @@ export class Stage {
     if (child.exitCode === null && child.kill("SIGTERM")) await once(child, "exit");
   }
 
-  /** The process id of a node. `dev` starts a node again five seconds after it has ended. */
+  async #startCluster() {
+    const options = { ...this.options, stdio: ["pipe", "pipe", "inherit"] };
+    this.dev = spawn("unibus-node", ["dev", "--json", "--control", "--dir", "dev"], options);
+    this.processes.push(this.dev);
+    this.answers = createInterface({ input: this.dev.stdout })[Symbol.asyncIterator]();
+    await this.#readNodes();
+  }
+
+  async #readNodes() {
+    const { done, value } = await this.answers.next();
+    const { error, nodes } = done ? { error: "it has ended" } : JSON.parse(value);
+    if (error) throw new Error(`unibus-node dev: ${error}`);
+    this.nodes = nodes;
+  }
+
+  /** Runs a command of `dev`, such as `kill n1` or `start n1`, and waits until it is done. */
+  async control(command) {
+    this.dev.stdin.write(`${command}\n`);
+    await this.#readNodes();
+  }
+
+  /** The process id of a node. */
   pid(node) {
-    return parseInt(readFileSync(join(this.home, "dev", node, "pid"), "utf8"));
+    return this.nodes.find(({ name }) => name === node).pid;
   }
 
   /** Starts a console, and returns a page that is signed in. */

@@ -130,20 +130,19 @@ const steps = {
     await page.goto(`${stage.root}overview`);
     await page.getByText("Healthy").waitFor();
 
-    // Each node fails in turn, so one of them is the node that the console uses. `dev` would restart a killed node
-    // before a slow machine has shown its absence, so the node is stopped first.
+    // Each node fails in turn, so one of them is the node that the console uses. The node hangs before it dies.
     const expected = [];
     for (const node of ["n1", "n2", "n3"]) {
-      const pid = stage.pid(node);
-      process.kill(pid, "SIGSTOP");
+      process.kill(stage.pid(node), "SIGSTOP");
       try {
         await page.locator("#problems").getByText(new RegExp(`Node ${node} at .* does not answer`)).waitFor();
         await page.locator(".map .node.bad").getByText(node).waitFor();
       } finally {
-        process.kill(pid, "SIGKILL");
+        await stage.control(`kill ${node}`);
       }
       await stage.sh(`u pub ops.counter 'without ${node}' --timeout 2m`);
       expected.unshift(`without ${node}`);
+      await stage.control(`start ${node}`);
       await page.getByText("Healthy").waitFor();
     }
     await tail.getByRole("cell", { name: "without n3" }).waitFor();

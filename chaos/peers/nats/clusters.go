@@ -61,7 +61,8 @@ type unibusNodes struct {
 
 func startUnibus(p *processes, bin string) (unibusNodes, error) {
 	nodes := unibusNodes{p, filepath.Join(bin, "unibusctl")}
-	dev := p.command(context.Background(), filepath.Join(bin, "unibus-node"), "dev", "--dir", filepath.Join(p.folder, "dev"))
+	dev := p.command(context.Background(), filepath.Join(bin, "unibus-node"), "dev", "--json",
+		"--dir", filepath.Join(p.folder, "dev"))
 	var said strings.Builder
 	dev.Stderr = &said
 	output, err := dev.StdoutPipe()
@@ -71,7 +72,7 @@ func startUnibus(p *processes, bin string) (unibusNodes, error) {
 	if err := p.start(dev); err != nil {
 		return nodes, err
 	}
-	if line, _ := bufio.NewReader(output).ReadString('\n'); !strings.Contains(line, "ready after") {
+	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
 		return nodes, fmt.Errorf("start unibus: %v: %s", dev.Wait(), &said)
 	}
 	return nodes, nil

@@ -70,9 +70,6 @@ func main() {
 
 	fmt.Printf("read %d messages once and in order; longest pause: publisher %.1f s, subscriber %.1f s\n",
 		subscriber.read, publisher.progress.longest.Seconds(), subscriber.progress.longest.Seconds())
-	if max(publisher.progress.longest, subscriber.progress.longest) >= 5*time.Second {
-		log.Fatal("stuck for too long")
-	}
 }
 
 func check(err error) {

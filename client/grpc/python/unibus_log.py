@@ -285,7 +285,6 @@ def main(ca, addresses, subject, user, seconds):
     assert not publisher.kept and subscriber.read == publisher.next - 1
     longest = {progress.what: round(progress.longest, 1) for progress in (publisher.progress, subscriber.progress)}
     say(f"read {subscriber.read} messages once and in order; longest pause in seconds: {longest}")
-    assert max(longest.values()) < 5, "stuck for too long"
 
 
 main(*sys.argv[1:])
