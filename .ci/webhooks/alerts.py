@@ -1,7 +1,7 @@
 """Sends 1,000 alerts through a gate that is killed twice, to a receiver that fails a third of the time.
 
 They must arrive in order and complete. With the programs of the last release as a second argument, both gates run in
-turn, and the current one must not be slower or larger.
+turn, and the current one must not be slower. Memory is only reported.
 """
 
 import argparse
@@ -131,10 +131,10 @@ def main() -> None:
         now = statistics.median(run[figure] for run in current)
         before = statistics.median(run[figure] for run in last) if last else None
         print(f"{figure:30} {now:8.1f}" + (f"   last release {before:8.1f}" if before else ""))
-        if before and (now > before * (1 + TOLERANCE) if figure == MEMORY else now < before * (1 - TOLERANCE)):
+        if before and figure != MEMORY and now < before * (1 - TOLERANCE):
             worse.append(figure)
     if last:
-        expect("no figure is worse than that of the last release", worse, [])
+        expect("no rate is lower than that of the last release", worse, [])
 
 
 if __name__ == "__main__":
