@@ -4,6 +4,9 @@
 records=$(mktemp -d)
 touch "$records/table" "$records/skipped" "$records/failures"
 trap summarise EXIT
+# Lanes and scripts claim a step or a range of ports by making a directory here.
+export CLAIMS=$records/claims
+mkdir "$CLAIMS"
 
 # step NAME COMMAND...: runs the command and prints its output in one piece. A failure does not stop later steps, but
 # fails the script at its end. `set -e` has no effect in a function that is given as the command.
@@ -29,10 +32,16 @@ step() {
   ) 9>"$records/lock"
 }
 
+# claim NAME: succeeds only in the first lane that asks.
+claim() { mkdir "$CLAIMS/$1" 2>/dev/null; }
+
+# shared_step NAME COMMAND...: like `step`, for a list that several lanes work through. The first free lane runs it.
+shared_step() { if claim "$1"; then step "$@"; fi; }
+
 has_failed() { grep -q 'FAILED$' "$records/table"; }
 
 # Ends the script if a step has failed, for steps that the later ones need.
-stop_if_failed() { if has_failed; then exit 1; fi; }
+stop_if_failed() { if has_failed; then wait; exit 1; fi; }
 
 summarise() {
   local status=$?
