@@ -1364,7 +1364,9 @@ type AckRequest struct {
 	FetchId uint64 `protobuf:"fixed64,5,opt,name=fetch_id,json=fetchId,proto3" json:"fetch_id,omitempty"`
 	// FetchResponse.history of these messages. If the cluster was restored since, the request succeeds and changes nothing,
 	// because the sequences may name other messages. Not set: no such check.
-	History       *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	History *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	// The messages are given up, not done. A work queue keeps them for another consumer, unless the caller may purge it.
+	Skips         bool `protobuf:"varint,11,opt,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1439,6 +1441,13 @@ func (x *AckRequest) GetHistory() uint64 {
 		return *x.History
 	}
 	return 0
+}
+
+func (x *AckRequest) GetSkips() bool {
+	if x != nil {
+		return x.Skips
+	}
+	return false
 }
 
 // Why a message failed.
@@ -2371,7 +2380,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\ahistory\x18\n" +
 	" \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
 	"\n" +
-	"\b_history\"\xfb\x01\n" +
+	"\b_history\"\x91\x02\n" +
 	"\n" +
 	"AckRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
@@ -2380,7 +2389,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\areasons\x18\x04 \x03(\v2\x18.unibus.v1.FailureReasonR\areasons\x12\x19\n" +
 	"\bfetch_id\x18\x05 \x01(\x06R\afetchId\x12\x1d\n" +
 	"\ahistory\x18\n" +
-	" \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	" \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x14\n" +
+	"\x05skips\x18\v \x01(\bR\x05skipsB\n" +
 	"\n" +
 	"\b_history\"C\n" +
 	"\rFailureReason\x12\x1a\n" +

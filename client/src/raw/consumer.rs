@@ -234,7 +234,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns
-    /// its state afterwards. Safe to repeat.
+    /// its state afterwards. Safe to repeat. A work queue keeps the messages, unless the caller may purge it.
     pub async fn skip_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -249,12 +249,18 @@ impl<P: Platform> Client<P> {
             self.change_existing(room.clone(), name, v1::PutConsumerRequest { start, moves: true, ..unchanged() })
                 .await?;
         }
-        let consumer = self.consumer(room.clone(), name.clone());
         let first = state.dead_sequences.first().map_or(state.acked_to, |dead| state.acked_to.min(*dead));
         for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
             let count = u32::try_from(before.0 - first_sequence).unwrap_or(u32::MAX);
             let done = Settlement { first_sequence, count, outcome: Outcome::Ack.into(), ..Settlement::default() };
-            consumer.report(vec![done], Vec::new(), None).await?;
+            let request = v1::AckRequest {
+                room: Some(room.wire()),
+                name: self.consumer_name(name),
+                settlements: vec![done],
+                skips: true,
+                ..v1::AckRequest::default()
+            };
+            self.core.ack(&self.core.target(Target::Any), request).await?;
         }
         (state, _) = self.change_existing(room, name, unchanged()).await?;
         Ok(state)

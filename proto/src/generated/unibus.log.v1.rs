@@ -974,6 +974,9 @@ pub struct ConsumerAck {
     /// The history in which the entries were delivered; in another one the command changes nothing. Known from level 9 on.
     #[prost(fixed64, optional, tag = "10")]
     pub history: ::core::option::Option<u64>,
+    /// A caller who may not purge the room skips the entries, so a work queue keeps them. Known from level 13 on.
+    #[prost(bool, tag = "11")]
+    pub keeps_skipped: bool,
 }
 /// The answer to a command: the same on every replica.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -734,7 +734,7 @@ pub struct ConsumerRow {
     /// Log time at which a work queue found that the consumer's user may not read it any more; 0 = the user may.
     #[prost(uint64, tag = "14")]
     pub orphaned_ms: u64,
-    /// The first entry of a work queue that it has skipped at the request of a user who may not purge the room.
+    /// The first entry that it has skipped at the request of a user who may not purge the room.
     #[prost(uint64, tag = "15")]
     pub skipped_from: u64,
     /// The sequence after the last such entry; 0 = there is none.

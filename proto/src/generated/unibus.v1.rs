@@ -6234,6 +6234,9 @@ pub struct AckRequest {
     /// because the sequences may name other messages. Not set: no such check.
     #[prost(fixed64, optional, tag = "10")]
     pub history: ::core::option::Option<u64>,
+    /// The messages are given up, not done. A work queue keeps them for another consumer, unless the caller may purge it.
+    #[prost(bool, tag = "11")]
+    pub skips: bool,
 }
 /// Why a message failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

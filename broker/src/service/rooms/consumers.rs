@@ -40,8 +40,6 @@ const WAITS_LEVEL: u32 = 5;
 const KEYS_LEVEL: u32 = 6;
 /// Feature level that introduced fetches with an id.
 const FETCH_IDS_LEVEL: u32 = 7;
-/// Feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
-const SKIPPED_JOBS_LEVEL: u32 = 13;
 /// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
 pub(super) const STALENESS_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
@@ -131,6 +129,12 @@ impl<E: Env> Service<E> {
         ))
     }
 
+    /// Returns whether a work queue keeps the jobs that this caller skips, because the caller may not purge it.
+    fn keeps_skipped(&self, Asked { access, actor, .. }: &Asked) -> bool {
+        let may_purge = access.may.manage && self.check_member_key(actor, access).is_ok();
+        !may_purge && self.shards().feature_level() >= unibus_machine::SKIPPED_JOBS_LEVEL
+    }
+
     /// Creates a consumer, or changes it.
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
         let mut asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
@@ -154,7 +158,6 @@ impl<E: Env> Service<E> {
             None => From::Latest(Latest {}),
         };
         let next_sequence = self.start_position(&asked.access, start).await?;
-        let may_purge = asked.access.may.manage && self.check_member_key(&asked.actor, &asked.access).is_ok();
         let put = ConsumerPut {
             consumer: asked.reference(),
             settings: request.settings,
@@ -166,7 +169,7 @@ impl<E: Env> Service<E> {
             must_exist,
             sharing: request.sharing,
             key_header: request.key_header,
-            keeps_skipped: !may_purge && self.shards().feature_level() >= SKIPPED_JOBS_LEVEL,
+            keeps_skipped: self.keeps_skipped(&asked),
         };
         match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
@@ -405,7 +408,7 @@ impl<E: Env> Service<E> {
     }
 
     async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<()> {
-        let AckRequest { mut settlements, mut reasons, fetch_id, history, .. } = request;
+        let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, .. } = request;
         let fetch_id = self.known_fetch_id(fetch_id);
         let waits = self.shards().feature_level() >= WAITS_LEVEL;
         for settlement in &mut settlements {
@@ -418,7 +421,8 @@ impl<E: Env> Service<E> {
         if !waits {
             reasons.clear();
         }
-        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id, history };
+        let keeps_skipped = skips && self.keeps_skipped(asked);
+        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id, history, keeps_skipped };
         self.shards().propose(asked.access.shard, Command::ConsumerAck(ack)).await.map(drop)
     }
 

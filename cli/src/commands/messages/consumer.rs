@@ -398,9 +398,11 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
 async fn explain_skipped_jobs(client: &Client, subject: &Subject, out: Output) -> bool {
     let Some(room) = client.room(subject).await.ok().filter(|room| room.until_acked) else { return false };
     out.hint(match room.own_role() {
-        RoomRole::Admin => format!("{subject} is a work queue, so it deletes the skipped messages unless another consumer needs them"),
+        RoomRole::Admin => {
+            format!("{subject} is a work queue, so it deletes the skipped messages unless another consumer needs them")
+        }
         _ => format!(
-            "{subject} is a work queue; unless you may purge it, jobs that this consumer never received stay, with all later \
+            "{subject} is a work queue; unless you may purge it, the skipped jobs stay, with all later \
              ones, until another consumer finishes them or an admin runs `unibusctl room purge`"
         ),
     });

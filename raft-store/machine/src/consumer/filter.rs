@@ -18,6 +18,7 @@ use super::{ConsumerId, changing, delete, save, work_queue};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
+use crate::meta::cluster::SKIPPED_JOBS_LEVEL;
 use crate::mutants;
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
@@ -290,7 +291,7 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
     // Jobs that the user can never decrypt would wait for ever. A work queue would delete them if they were skipped.
     let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
-    let row = ConsumerRow {
+    let mut row = ConsumerRow {
         settings: filter.settings,
         next_sequence: if takes_earlier { room.floor.max(readable_from) } else { room.next_sequence },
         created_ms: step.now(),
@@ -300,6 +301,10 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
         is_indexed: true,
         ..ConsumerRow::default()
     };
+    if !may.manage && step.group.feature_level >= SKIPPED_JOBS_LEVEL {
+        let skipped = room.floor..row.next_sequence;
+        work_queue::note_skipped(step.rows, (id.room, room), &mut row, skipped);
+    }
     save(step, id, Cursor::in_shard(row, step), room, false);
     retention::remind_of_work(step, (id.room, room));
 }

@@ -188,7 +188,10 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         None => ConsumerRow { next_sequence, key_header: put.key_header, ..create(step, &id, &room)? },
     };
     if let Some(first) = first_skipped {
-        work_queue::note_move(step.rows, (id.room, &room), &mut row, first..next_sequence, put.keeps_skipped);
+        // A move backwards takes a skip back.
+        row.skipped_to = row.skipped_to.min(next_sequence);
+        let skipped = if put.keeps_skipped { first..next_sequence } else { 0..0 };
+        work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
     }
     row.settings = Some(settings);
     row.paused = put.paused.unwrap_or(row.paused);
@@ -296,6 +299,16 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
     ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
     ack.reasons.iter().for_each(|reason| dead::note(step.rows, &id, &cursor, reason));
     dead::forget_below(step.rows, &id, &mut cursor.row, &room);
+    for settlement in ack.settlements.iter().filter(|_| ack.keeps_skipped) {
+        let end =
+            settlement.first_sequence.saturating_add(settlement.count.max(1).into()).min(cursor.row.next_sequence);
+        work_queue::note_skipped(
+            step.rows,
+            (id.room, &room),
+            &mut cursor.row,
+            settlement.first_sequence.max(finished)..end,
+        );
+    }
     save_settled(step, &id, cursor, &room, finished);
     Ok(done())
 }

@@ -34,20 +34,17 @@ pub(super) fn vacate<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, name: &Con
     room.vacancies.push(Vacancy { name: name.to_string(), sequence, since_ms: step.now() });
 }
 
-/// Records that a consumer starts at, or moves to, the end of `skipped`. The range is empty for a move backwards.
-pub(super) fn note_move<R: Rows>(
+/// Records entries that a user who may not purge has made a consumer skip. Any room may become a work queue later.
+pub(super) fn note_skipped<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
     row: &mut ConsumerRow,
     skipped: Range<u64>,
-    keeps_skipped: bool,
 ) {
     let has_jobs =
         |range: &Range<u64>| jobs_from(rows, (id, room), range.start) > jobs_from(rows, (id, room), range.end);
-    let earlier = row.skipped_from..row.skipped_to.min(skipped.end);
-    let ranges = [Some(earlier), (keeps_skipped && room.until_acked).then_some(skipped)];
-    let kept = ranges.into_iter().flatten().filter(has_jobs);
-    let kept = kept.reduce(|earlier, later| earlier.start.min(later.start)..later.end).unwrap_or_default();
+    let kept = [row.skipped_from..row.skipped_to, skipped].into_iter().filter(has_jobs);
+    let kept = kept.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end)).unwrap_or_default();
     row.skipped_from = kept.start;
     row.skipped_to = kept.end;
 }

@@ -25,6 +25,8 @@ use crate::step::{CommandReply, Step, done};
 /// consumers, and dead letters in rows of their own. 10: guests in encrypted rooms. 11: the cluster's policy,
 /// invitations, and signed rooms. 12: keys, locks and schedules. 13: work queues keep skipped jobs.
 pub const FEATURE_LEVEL: u32 = 13;
+/// The feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
+pub const SKIPPED_JOBS_LEVEL: u32 = 13;
 /// The feature level of keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 /// The feature level of guests, who write to an encrypted room with a publish grant.

@@ -38,6 +38,7 @@ fn fail(log: &mut Log, count: u32, outcome: Outcome) {
     };
     let reason = |sequence: &u64| FailureReason { sequence: *sequence, reason: sequence.to_string() };
     log.apply(Command::ConsumerAck(ConsumerAck {
+        keeps_skipped: false,
         history: None,
         consumer: which("alice", "work"),
         settlements: sequences.iter().map(settlement).collect(),

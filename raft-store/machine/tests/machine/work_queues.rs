@@ -2,9 +2,9 @@
 
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerPut, ConsumerRemove, RoomCreate};
+use unibus_proto::log::{ConsumerAck, ConsumerPut, ConsumerRemove, RoomCreate, RosterAppend};
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRole, RosterOp};
+use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRole, RosterOp, Settlement};
 
 use crate::common::{Log, Person, room_id};
 use crate::consumers::{ROOM, fetch, put, settle_waiting, which};
@@ -153,4 +153,42 @@ fn skipping_only_roster_events_holds_nothing_back() {
     finish_all(&mut log);
 
     assert!(!has_jobs(&log));
+}
+
+#[test]
+fn jobs_that_are_skipped_after_their_delivery_stay() {
+    let mut log = waiting_jobs(&Person::new("alice"), &Person::new("bob"));
+    log.answer(put("alice", "work", ConsumerSettings::default()));
+    fetch(&mut log, 9);
+
+    let settlements =
+        vec![Settlement { first_sequence: 0, count: 3, outcome: Outcome::Ack.into(), ..Default::default() }];
+    let skip = ConsumerAck { consumer: which("alice", "work"), settlements, keeps_skipped: true, ..Default::default() };
+    log.answer(Command::ConsumerAck(skip));
+    settle_waiting(&mut log, 3, 1, Outcome::Ack);
+    log.pass(1_000);
+
+    assert!(has_jobs(&log));
+}
+
+#[test]
+fn messages_that_were_skipped_before_a_room_became_a_queue_stay() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["a", "b"]));
+    skip_to(&mut log, "alice", "work", 3);
+
+    let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
+    event.set_op(RosterOp::Policy);
+    event.height = 1;
+    event.previous_hash = log.machine.room(room_id(ROOM)).unwrap().roster_hash;
+    event.subject.clear();
+    event.subject_user.clear();
+    event.until_acked = Some(true);
+    let event = Some(alice.sign(&event));
+    log.answer(Command::RosterAppend(RosterAppend { event, actor: Some(alice.proof()), until_acked: true }));
+    log.pass(1_000);
+
+    assert!(log.machine.room(room_id(ROOM)).unwrap().until_acked && has_jobs(&log));
 }
