@@ -67,10 +67,7 @@ pub async fn serve(
         .route("/healthz", get(readyz))
         .route("/metrics", get(show_metrics))
         .with_state(probed);
-    match access {
-        None => axum::serve(listener, router).with_graceful_shutdown(stop).await,
-        Some((access, certificate)) => remote::serve(listener, router, access, certificate, stop).await,
-    }
+    remote::serve(listener, router, access, stop).await
 }
 
 async fn readyz(State(probed): State<Probed>, headers: HeaderMap) -> Response {
@@ -111,5 +108,16 @@ mod tests {
         let metrics = show_metrics(State(probed.clone())).await;
         assert_eq!(metrics.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(readyz(State(probed), HeaderMap::new()).await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_does_not_keep_its_descriptor() {
+        use tokio::io::AsyncReadExt;
+
+        let listener = bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let mut silent = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(serve(listener, Probed::default(), None, std::future::pending()));
+
+        assert_eq!(silent.read(&mut [0]).await.unwrap(), 0);
     }
 }

@@ -1,5 +1,5 @@
-//! The admin port for other hosts: HTTP over TLS with the node's client certificate, for callers that show a token or a
-//! certificate of their own.
+//! The connections of the admin port. For other hosts it speaks TLS with the node's client certificate, and serves callers
+//! that show a token or a certificate of their own.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, tokio's tasks and time.
 
 use std::future::Future;
@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use unibus_proto::signed::sha256;
 
 use crate::setup::config::AdminAccess;
-use crate::setup::tls::{self, ClientTls, TlsError};
+use crate::setup::tls::{self, ClientTls};
 
 /// Most connections at a time: one per Prometheus, and some for people.
 const CONNECTIONS_MAX: usize = 64;
@@ -35,11 +35,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
-    access: AdminAccess,
-    certificate: ClientTls,
+    access: Option<(AdminAccess, ClientTls)>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let router = match access.token {
+    let router = match access.as_ref().and_then(|(access, _)| access.token) {
         Some(token) => router.layer(from_fn_with_state(token, check_token)),
         None => router,
     };
@@ -61,9 +60,11 @@ pub(super) async fn serve(
                 }
             },
         };
-        let config =
-            tls::admin_server(&certificate.current(), access.authorities.as_deref()).map_err(io::Error::other)?;
-        let answered = answer(TlsAcceptor::from(Arc::new(config)), tcp, router.clone());
+        let config = access
+            .as_ref()
+            .map(|(access, certificate)| tls::admin_server(&certificate.current(), access.authorities.as_deref()));
+        let tls = config.transpose().map_err(io::Error::other)?.map(|config| TlsAcceptor::from(Arc::new(config)));
+        let answered = answer(tls, tcp, router.clone());
         tokio::spawn(async move {
             if !matches!(tokio::time::timeout(PATIENCE, answered).await, Ok(Ok(()))) {
                 tracing::debug!("a connection to the admin port was refused or broke off");
@@ -73,12 +74,15 @@ pub(super) async fn serve(
     }
 }
 
-async fn answer(tls: TlsAcceptor, tcp: TcpStream, router: Router) -> Result<(), TlsError> {
-    let broken = |cause: String| TlsError::Config { port: "admin", cause };
-    let stream = tls.accept(tcp).await.map_err(|error| broken(error.to_string()))?;
+async fn answer(tls: Option<TlsAcceptor>, tcp: TcpStream, router: Router) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
-    let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
-    served.await.map_err(|error| broken(error.to_string()))
+    let mut http = http1::Builder::new();
+    http.keep_alive(false);
+    let served = match tls {
+        Some(tls) => http.serve_connection(TokioIo::new(tls.accept(tcp).await?), service).await,
+        None => http.serve_connection(TokioIo::new(tcp), service).await,
+    };
+    served.map_err(io::Error::other)
 }
 
 async fn check_token(State(token): State<[u8; 32]>, request: Request, next: Next) -> Response {
