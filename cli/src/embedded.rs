@@ -79,3 +79,12 @@ pub fn stdin() -> Box<dyn AsyncRead + Unpin + Send> {
         None => Box::new(tokio::io::stdin()),
     }
 }
+
+/// The number of bytes that [`stdin`] has left; `None` for a pipe or a device.
+pub fn stdin_size() -> Option<u64> {
+    if let Some(embedded) = Embedded::current() {
+        return Some(embedded.input.len() as u64);
+    }
+    let size = u64::try_from(rustix::fs::fstat(std::io::stdin()).ok()?.st_size).ok()?;
+    size.checked_sub(rustix::fs::tell(std::io::stdin()).ok()?).filter(|left| *left > 0)
+}

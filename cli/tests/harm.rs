@@ -58,6 +58,8 @@ fn a_misplaced_secret_is_not_printed() {
         format!("unibusctl {bundle}"),
         format!("unibusctl profile add x --identity={bundle} --ca {bundle} --node localhost:1"),
         format!("unibusctl apply {bundle}"),
+        format!("echo {bundle} >file; unibusctl apply file"),
+        format!("unibus-node run --config {bundle}"),
         "unibusctl kv put app KEY $'-----BEGIN KEY-----\\ns3cret'".into(),
         "unibusctl kv put app KEY --s3cret".into(),
         "unibusctl kv put app KEY unquoted s3cret".into(),

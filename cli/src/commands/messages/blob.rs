@@ -56,7 +56,7 @@ async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, o
     }
     // Not the library's own files: Ctrl-C must end the command while it waits for a slow input.
     let (mut file, size): (Box<dyn AsyncRead + Unpin + Send>, _) = if is_stdin {
-        (crate::embedded::stdin(), None)
+        (crate::embedded::stdin(), crate::embedded::stdin_size())
     } else {
         let file = tokio::fs::File::open(path).await.map_err(|error| Failure::local(format!("{step}: {error}")))?;
         let metadata = file.metadata().await?;

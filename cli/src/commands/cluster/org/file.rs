@@ -253,7 +253,11 @@ impl Org {
     pub fn parse(written: &str) -> Result<Self, String> {
         // A body of several lines must not depend on the line ends with which the file was saved.
         let org = text::parse(&Zeroizing::new(written.replace("\r\n", "\n")), |written| toml::from_str(written));
-        let org = org.map_err(|error: toml::de::Error| error.to_string().trim_end().to_owned())?;
+        let org = org.map_err(|error: toml::de::Error| match crate::redact::is_credential(written) {
+            // The parser would quote the line.
+            true => "found credentials, expected a TOML file such as `unibusctl export` writes".into(),
+            false => error.to_string().trim_end().to_owned(),
+        })?;
         super::check::org(&org)?;
         Ok(org)
     }
