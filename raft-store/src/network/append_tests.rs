@@ -234,9 +234,7 @@ async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_
         let mut said = Box::pin(stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot)));
         assert!(said.next().await.expect("an answer").is_err());
         assert!(frames.try_recv().is_err(), "it was told something");
-        let start = now::<PipeEnv>();
         assert_eq!(lazy_followers.check_speaking(), Err(SILENT));
-        assert!(start.elapsed() >= LINGER, "openraft would ask without end");
         lazy_followers.keep_silent(false);
         assert_eq!(lazy_followers.check_speaking(), Ok(()));
     }

@@ -158,7 +158,7 @@ impl StoreConfig {
             // The store triggers the heartbeats of all groups together. This interval limits the wait
             // for an answer, which must end before the next heartbeat.
             enable_heartbeat: false,
-            heartbeat_interval: millis(self.raft.heartbeat * 9 / 10),
+            heartbeat_interval: millis(self.raft.heartbeat * 9 / 10).max(1),
             // A follower that has just answered entries needs no heartbeat. The next one still comes well
             // before an election.
             heartbeat_min_interval: Some(millis(self.raft.heartbeat * 2 / 5)),
