@@ -43,14 +43,7 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
         Err(FileError::Io { .. }) if !path.exists() => HANDLE.parse().map_err(|error| format!("{error}"))?,
         Err(error) => return Err(error.to_string()),
     };
-    // Leaders may still be moving, above all on a busy machine.
-    let begun = tokio::time::Instant::now();
-    let known = loop {
-        match admin_add::find(&first.socket(), &handle).await {
-            Err(_) if begun.elapsed() < super::READY_PATIENCE => tokio::time::sleep(super::POLL_EVERY).await,
-            found => break found?,
-        }
-    };
+    let known = admin_add::find(&first.socket(), &handle).await?;
     let note = match &known {
         None => {
             add(first, &path, handle.clone()).await?;
