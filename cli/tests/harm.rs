@@ -60,6 +60,8 @@ fn a_misplaced_secret_is_not_printed() {
         format!("unibusctl apply {bundle}"),
         format!("echo {bundle} >file; unibusctl apply file"),
         format!("unibus-node run --config {bundle}"),
+        format!("echo {bundle} >file; unibus-node check-config file"),
+        format!("echo {bundle} >file; unibus-node plan file"),
         "unibusctl kv put app KEY $'-----BEGIN KEY-----\\ns3cret'".into(),
         "unibusctl kv put app KEY --s3cret".into(),
         "unibusctl kv put app KEY unquoted s3cret".into(),

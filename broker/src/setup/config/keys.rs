@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
+use unibus_proto::files::holds_secret;
 use unibus_proto::input::text;
 
 use super::ConfigError;
@@ -151,7 +152,12 @@ pub fn parse<T: DeserializeOwned>(
 /// Parses the tables of a TOML file.
 pub(super) fn read_table(text: &str, path: &Path) -> Result<toml::Table, ConfigError> {
     let table = text::parse(text, str::parse::<toml::Table>);
-    table.map_err(|error| ConfigError::Parse { path: path.into(), cause: error.to_string() })
+    // The parser quotes the wrong line.
+    let cause = |error: toml::de::Error| match holds_secret(text) {
+        true => "found credentials, expected a TOML file".into(),
+        false => error.to_string(),
+    };
+    table.map_err(|error| ConfigError::Parse { path: path.into(), cause: cause(error) })
 }
 
 fn check_keys(table: &toml::Table, prefix: &str, known: &[&str], path: &Path) -> Result<(), ConfigError> {
