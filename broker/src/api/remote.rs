@@ -2,6 +2,7 @@
 //! that show a token or a certificate of their own.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, tokio's tasks and time.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::pin;
@@ -17,7 +18,8 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use unibus_proto::signed::sha256;
 
@@ -26,8 +28,10 @@ use crate::setup::tls::{self, ClientTls};
 
 /// Most connections at a time: one per Prometheus, and some for people.
 const CONNECTIONS_MAX: usize = 64;
-/// Time for a connection with its one request. Whoever is silent keeps others out for no longer.
+/// Time for a connection with its one request.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// The same while all places are taken, so that silent connections do not fail the probes of a healthy node.
+const PATIENCE_WHEN_FULL: Duration = Duration::from_millis(500);
 /// Pause after a failed accept, such as one for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -42,13 +46,14 @@ pub(super) async fn serve(
         Some(token) => router.layer(from_fn_with_state(token, check_token)),
         None => router,
     };
-    let (open, mut stop) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), pin!(stop));
+    let mut open = VecDeque::new();
+    let mut stop = pin!(stop);
     loop {
         let accepted = async {
-            let place = open.clone().acquire_owned().await.map_err(io::Error::other)?;
-            Ok::<_, io::Error>((listener.accept().await?.0, place))
+            make_room(&mut open).await;
+            listener.accept().await
         };
-        let (tcp, place) = tokio::select! {
+        let (tcp, _) = tokio::select! {
             biased;
             () = stop.as_mut() => return Ok(()),
             accepted = accepted => match accepted {
@@ -65,12 +70,23 @@ pub(super) async fn serve(
             .map(|(access, certificate)| tls::admin_server(&certificate.current(), access.authorities.as_deref()));
         let tls = config.transpose().map_err(io::Error::other)?.map(|config| TlsAcceptor::from(Arc::new(config)));
         let answered = answer(tls, tcp, router.clone());
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             if !matches!(tokio::time::timeout(PATIENCE, answered).await, Ok(Ok(()))) {
                 tracing::debug!("a connection to the admin port was refused or broke off");
             }
-            drop(place);
         });
+        open.push_back((Instant::now(), task));
+    }
+}
+
+/// Waits until there is a place for one more connection, and closes the oldest one if need be.
+async fn make_room(open: &mut VecDeque<(Instant, JoinHandle<()>)>) {
+    open.retain(|(_, task)| !task.is_finished());
+    if open.len() == CONNECTIONS_MAX
+        && let Some((accepted_at, mut oldest)) = open.pop_front()
+    {
+        drop(tokio::time::timeout_at(accepted_at + PATIENCE_WHEN_FULL, &mut oldest).await);
+        oldest.abort();
     }
 }
 
@@ -94,4 +110,20 @@ async fn check_token(State(token): State<[u8; 32]>, request: Request, next: Next
     let text =
         "authentication is required: send the token from admin.token_file in the header Authorization: Bearer TOKEN\n";
     (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_soon_gives_way_to_a_new_one() {
+        let begun = Instant::now();
+        let mut open: VecDeque<_> =
+            (0..CONNECTIONS_MAX).map(|_| (begun, tokio::spawn(std::future::pending()))).collect();
+
+        make_room(&mut open).await;
+
+        assert_eq!((open.len(), begun.elapsed()), (CONNECTIONS_MAX - 1, PATIENCE_WHEN_FULL));
+    }
 }
