@@ -310,7 +310,7 @@ fn p6_who_was_revoked_meanwhile_publishes_nothing_through_a_node_that_was_cut_of
         let room = alice.create_with("live.cpu", EPHEMERAL).await;
         alice.change(&room, &bob.identity, Some(RoomRole::Member)).await;
         let mut here = listen(&alice, "live.cpu").await;
-        // Otherwise n3 might refuse bob only because it has not applied his membership yet.
+        // Otherwise n3 might refuse bob only because it has not applied the membership yet.
         bob.get(&room).await.expect("a member");
         cluster.firewall.cut(NodeId(3));
         let start = now::<SimEnv>();

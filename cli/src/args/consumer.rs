@@ -250,7 +250,7 @@ pub enum DeadCommand {
         #[arg(long, value_name = "ROOM")]
         to: Subject,
     },
-    /// Removes dead letters from the consumer without retrying them; the messages stay in the room
+    /// Acknowledges dead letters without retrying them; a work queue deletes them, other rooms do not
     #[command(
         before_help = "Examples:
   unibusctl consumer dead drop jobs.in workers 4711
