@@ -4,27 +4,15 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use unibus_client::{Client, Error, ErrorCode, Situation};
+use unibus_client::{Client, Error, ErrorCode};
 use unibus_proto::code::Outcome;
 use unibus_proto::files::data_dir;
 use unibus_proto::subject::Subject;
 
 use crate::exit::Failure;
 use crate::output::Output;
-
-/// Beginning of the SDK's errors about the file, whose path follows.
-const BEGINNING: &str = "keys of this device in ";
-
-/// The file that an error is about, and the operating system's reason.
-fn trouble(error: &Error) -> Option<(PathBuf, Option<io::Error>)> {
-    let about = error.situation == Situation::KeyStore || error.code == ErrorCode::Corrupt;
-    let rest = error.message.split_once(BEGINNING).filter(|_| about)?.1;
-    let (path, why) = rest.split_once(": ")?;
-    let number = why.rsplit_once("(os error ").and_then(|(_, number)| number.trim_end_matches(')').parse().ok());
-    Some((path.into(), number.map(io::Error::from_raw_os_error)))
-}
 
 /// Warns root in another user's home directory, as under `sudo -E`: that user could not open the files that it creates.
 pub fn warn_of_foreign_home(out: Output) {
@@ -38,12 +26,12 @@ pub fn warn_of_foreign_home(out: Output) {
 
 /// The failure for an error about the keys, with a remedy for its cause.
 pub fn failure(error: &Error) -> Option<Failure> {
-    let (path, why) = trouble(error)?;
-    let dir = path.parent().unwrap_or(&path).display().to_string();
+    let (path, why) = error.key_store_file()?;
+    let dir = path.parent().unwrap_or(path).display().to_string();
     let remedy = match why.as_ref().map(io::Error::kind) {
         Some(io::ErrorKind::PermissionDenied) => {
-            let found = owner(&path);
-            format!("sudo chown -R \"$(id -un)\" '{}'   {found}", top(&path).display())
+            let found = owner(path);
+            format!("sudo chown -R \"$(id -un)\" '{}'   {found}", top(path).display())
         }
         Some(io::ErrorKind::ReadOnlyFilesystem) => {
             format!("make {dir} writable, or set UNIBUS_KEY_STORE to a writable folder on a persistent volume")
@@ -92,7 +80,7 @@ fn top(path: &Path) -> &Path {
 /// encrypted room before, and tells the user that the check is skipped. Returns `error` if it is not about the file,
 /// or if the room is encrypted.
 pub async fn do_without(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
-    if trouble(&error).is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
+    if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);
     }
     let is_json = std::env::args_os().any(|argument| argument == "--json");
@@ -106,6 +94,8 @@ pub async fn do_without(client: &Client, subject: &Subject, error: Error) -> Res
 
 #[cfg(test)]
 mod tests {
+    use unibus_client::Situation;
+
     use super::*;
 
     fn of(why: &str) -> Failure {

@@ -9,8 +9,8 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use unibus_client::e2e::Sealer;
 use unibus_client::{
-    Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, RoomPublisher, Situation,
-    TokioPlatform, Unibus,
+    Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, Reason, RoomPublisher,
+    Situation, TokioPlatform, Unibus,
 };
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::input::{address, text::word};
@@ -251,7 +251,7 @@ impl From<Error> for Failure {
         if let Some(remedy) = for_credentials {
             return failure.remedy(remedy);
         }
-        if error.code == ErrorCode::Corrupt && failure.message.contains("a node lies") {
+        if error.code == ErrorCode::Corrupt && Reason::NodeLies.is_in(&failure.message) {
             // The usual remedy of this code is for damaged files.
             return failure.remedy("ask an admin whether the cluster was restored; if it was not, distrust that node");
         }

@@ -46,16 +46,18 @@ pub use bus::worker::{
     DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
 };
 pub use bus::{
-    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Position, Reader, Request, Service,
-    StoredFile, Subscribe, Unibus,
+    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,
+    Subscribe, Unibus,
 };
 pub use credentials::profile_nodes::{ProfileNodes, learnt_path};
 pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice, Profiles};
+pub use error::reason::Reason;
 pub use error::{Error, ErrorCode, Situation};
 pub use raw::blob::{BlobReader, BlobWriter};
 pub use raw::client::Client;
 pub use raw::consumer::{Consumer, ConsumerUpdate, Fetched};
 pub use raw::look_back::Seen;
+pub use raw::position::Position;
 pub use raw::publish::{Ack, Message, MessageId, Publisher, PublisherBuilder, Receipt, ResumePoint};
 pub use raw::restore::HistoryCut;
 pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};

@@ -12,7 +12,7 @@ use unibus_proto::id::ProducerId;
 use super::Unibus;
 use crate::e2e::AckFuture;
 use crate::transport::platform::timeout;
-use crate::{Ack, Error};
+use crate::{Ack, Error, Platform};
 
 /// Number of remembered answers below which resolved ones are not looked for.
 const PRUNE_AT_MIN: usize = 64;
@@ -87,7 +87,7 @@ impl LastAnswers {
     }
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Waits until every message that was handed to a publisher of this bus or of its clones has its answer, even if
     /// the publisher or the answer was dropped. Only a cancelled `send` or `enqueue` is not waited for. Call it before
     /// the program ends. Clones of the bus stay usable.
@@ -109,7 +109,7 @@ impl Unibus {
     pub async fn close(self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
         self.lines.retire_all();
-        timeout(&core.platform, deadline, core.bus.pending.settle()).await.unwrap_or_else(|| {
+        timeout(&core.platform, deadline, core.shared::<Pending>().settle()).await.unwrap_or_else(|| {
             Err(Error::lost(format_args!(
                 "close: some messages have no answer after {deadline:?}, so they may or may not be stored"
             )))

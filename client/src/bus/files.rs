@@ -10,7 +10,9 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Room};
 
 use super::{Entry, Unibus, invalid, room_id};
-use crate::{BlobReader, BlobWriter, Client, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
+use crate::{
+    BlobReader, BlobWriter, Client, Error, ErrorCode, Message, Platform, Received, RoomPublisher, TokioPlatform,
+};
 
 /// Bytes that are read from a source at a time: one part of a file.
 const READ_BYTES: usize = 256 << 10;
@@ -27,21 +29,21 @@ pub struct StoredFile {
 
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
 /// cluster is restored fails with `OUT_OF_ORDER`.
-pub struct FileWriter<'a> {
-    upload: Upload,
-    publisher: &'a RoomPublisher,
+pub struct FileWriter<'a, P: Platform = TokioPlatform> {
+    upload: Upload<P>,
+    publisher: &'a RoomPublisher<P>,
     parts: BlobWriter,
 }
 
 /// The beginning of an upload. Parts that the cluster has acknowledged are safe only while its history stays the same.
 #[derive(Clone)]
-struct Upload {
-    client: Client,
+struct Upload<P: Platform> {
+    client: Client<P>,
     name: String,
     last_restore_ms: Option<u64>,
 }
 
-impl Upload {
+impl<P: Platform> Upload<P> {
     /// Fails if the cluster was restored since the upload began.
     async fn check_unrestored(&self) -> Result<(), Error> {
         if self.client.last_restore_ms().await? == self.last_restore_ms {
@@ -74,13 +76,13 @@ impl Upload {
 /// # Ok(())
 /// # }
 /// ```
-pub struct FileReader {
+pub struct FileReader<P: Platform = TokioPlatform> {
     name: String,
     size: u64,
-    parts: Box<BlobReader<TokioPlatform>>,
+    parts: Box<BlobReader<P>>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
     ///
     /// The call cannot rewind `content`. Once it has taken bytes, its error says so and has the [`retry`](Error::retry)
@@ -139,7 +141,11 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn begin_file<'a>(&self, publisher: &'a RoomPublisher, name: &str) -> Result<FileWriter<'a>, Error> {
+    pub async fn begin_file<'a>(
+        &self,
+        publisher: &'a RoomPublisher<P>,
+        name: &str,
+    ) -> Result<FileWriter<'a, P>, Error> {
         let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
@@ -160,7 +166,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader, Error> {
+    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader<P>, Error> {
         let file = match self.read_one(room, sequence).await? {
             Entry::Message(opened) => self.file_of(&opened.into_message()?)?,
             Entry::Roster(_) | Entry::Absent => None,
@@ -183,7 +189,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader>, Error> {
+    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader<P>>, Error> {
         let Some(blob) = message.blob() else { return Ok(None) };
         let name = blob.name.clone();
         let size = blob.size;
@@ -192,7 +198,7 @@ impl Unibus {
     }
 }
 
-impl FileWriter<'_> {
+impl<P: Platform> FileWriter<'_, P> {
     /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
     /// cannot keep the file.
     ///
@@ -312,7 +318,7 @@ fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
     Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::QuotaExceeded, message) })
 }
 
-impl FileReader {
+impl<P: Platform> FileReader<P> {
     /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
     ///
     /// See the example of [`FileReader`].

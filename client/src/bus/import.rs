@@ -5,17 +5,17 @@ use futures::FutureExt;
 
 use super::{Unibus, subject};
 use crate::e2e::{AckFuture, Seals};
-use crate::{Error, Message, Publisher};
+use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 
 /// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
 /// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also takes the stored parts of files. [`Unibus::close`] does
 /// not wait for an importer, so await its answers.
-pub struct Importer {
+pub struct Importer<P: Platform = TokioPlatform> {
     publisher: Publisher,
-    seals: Seals,
+    seals: Seals<P>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Opens an importer. Runs of this device with the same `name` continue each other for a day.
     ///
     /// Cancel safe.
@@ -29,7 +29,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn importer(&self, room: &str, name: &str) -> Result<Importer, Error> {
+    pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
         let subject = subject(room)?;
         let room = self.client.room_to_publish((&subject).into()).await?;
         let seals = Seals::of_room(self.keys(), &subject, &room).await?;
@@ -38,7 +38,7 @@ impl Unibus {
     }
 }
 
-impl Importer {
+impl<P: Platform> Importer<P> {
     /// Number of messages and parts that earlier runs have published. The caller must leave them out.
     ///
     /// ```no_run

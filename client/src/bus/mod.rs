@@ -27,7 +27,6 @@ use unibus_proto::v1::{Room, RoomPolicy};
 
 pub use files::{FileReader, FileWriter, StoredFile};
 pub use import::Importer;
-pub use position::Position;
 pub use read::{Entry, Page, Reader};
 pub use rooms::AddedMember;
 pub use serve::{Request, Service};
@@ -36,14 +35,9 @@ pub use subscribe::{Messages, Subscribe};
 use crate::e2e::{KeyStore, Sealer, Seals, Trust};
 use crate::state::RoomState;
 use crate::{
-    Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, PublisherBuilder, RoomPublisher, TokioPlatform,
+    Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, Platform, PublisherBuilder, RoomPublisher,
+    TokioPlatform,
 };
-
-/// The state that all buses and publishers of one client share.
-#[derive(Default)]
-pub(crate) struct BusState {
-    pub pending: close::Pending,
-}
 
 /// A signed-in device of a user. Clones share the connections.
 ///
@@ -64,12 +58,12 @@ pub(crate) struct BusState {
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Unibus {
-    client: Client,
+pub struct Unibus<P: Platform = TokioPlatform> {
+    client: Client<P>,
     /// The sealer of which each reader and publisher gets a fork.
-    keys: Arc<Sealer<TokioPlatform>>,
+    keys: Arc<Sealer<P>>,
     /// The open request lines. A line uses the key store and the trust file of `keys`, so both are replaced together.
-    lines: Arc<request::Lines>,
+    lines: Arc<request::Lines<P>>,
 }
 
 fn invalid(step: &str, why: impl Display) -> Error {
@@ -145,12 +139,26 @@ impl Unibus {
     /// ```
     pub fn from_client(client: Client) -> Self {
         let store = data_dir().map_or_else(KeyStore::in_memory, |dir| KeyStore::in_dir(dir.join("keys")));
+        Self::with_store(client, store)
+    }
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Uses a client on any platform, with the given key store. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(client: unibus_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = unibus_client::Unibus::with_store(client, unibus_client::e2e::KeyStore::in_memory());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn with_store(client: Client<P>, store: KeyStore) -> Self {
         let sealer = Sealer::with_store(client, store);
         Self { client: sealer.pinning_client(), keys: sealer.into(), lines: Arc::default() }
     }
 
     /// Replaces the sealer, and leaves behind the request lines that were opened with the previous one.
-    fn with_sealer(mut self, sealer: Sealer<TokioPlatform>) -> Self {
+    fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
         self.client.pins = sealer.pinning_client().pins;
         Self { client: self.client, keys: sealer.into(), lines: Arc::default() }
     }
@@ -204,7 +212,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn keys(&self) -> Sealer<TokioPlatform> {
+    pub fn keys(&self) -> Sealer<P> {
         self.keys.fork()
     }
 
@@ -217,7 +225,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &Client<P> {
         &self.client
     }
 
@@ -260,7 +268,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn state(&self, room: &str) -> Result<RoomState, Error> {
+    pub async fn state(&self, room: &str) -> Result<RoomState<P>, Error> {
         RoomState::open(self.keys(), &subject(room)?).await
     }
 
@@ -275,7 +283,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher, Error> {
+    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher<P>, Error> {
         self.publisher_with(room, |publisher| publisher).await
     }
 
@@ -294,8 +302,8 @@ impl Unibus {
     pub async fn publisher_with(
         &self,
         room: &str,
-        set: impl FnOnce(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform>,
-    ) -> Result<RoomPublisher, Error> {
+        set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
+    ) -> Result<RoomPublisher<P>, Error> {
         let subject = subject(room)?;
         let sealer = self.keys();
         let room = self.client.room_to_publish((&subject).into()).await?;

@@ -42,12 +42,12 @@ pub enum Entry {
 
 /// Reads and decrypts stored messages, and keeps the keys that it has loaded for later calls. Clones share the keys.
 #[derive(Clone)]
-pub struct Reader {
-    client: Client,
-    sealer: Arc<Sealer<TokioPlatform>>,
+pub struct Reader<P: Platform = TokioPlatform> {
+    client: Client<P>,
+    sealer: Arc<Sealer<P>>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Reads up to `count` stored messages of a room, without waiting for new ones. A page also ends after 4 MiB, so
     /// only an empty page shows that there are no more messages.
     ///
@@ -129,12 +129,12 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn reader(&self) -> Reader {
+    pub fn reader(&self) -> Reader<P> {
         Reader { client: self.client.clone(), sealer: Arc::new(self.keys()) }
     }
 }
 
-impl Reader {
+impl<P: Platform> Reader<P> {
     /// Reads a page, as [`Unibus::read`] does.
     ///
     /// Cancel safe.
@@ -225,7 +225,7 @@ impl Reader {
         Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
-    async fn subscribe(&self, room: &str, from: Start, count: usize) -> Result<Subscription<TokioPlatform>, Error> {
+    async fn subscribe(&self, room: &str, from: Start, count: usize) -> Result<Subscription<P>, Error> {
         self.client.subscribe_to_page(&filter_of(&subject(room)?), from, count).await
     }
 
@@ -240,7 +240,7 @@ impl Reader {
 }
 
 /// Opens the messages among the items, and saves which ones were seen.
-async fn open_all(sealer: &Sealer<TokioPlatform>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
+async fn open_all<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
     let messages: Vec<&Received> = items.iter().filter_map(message_of).collect();
     let mut all = Vec::with_capacity(messages.len());
     sealer.open_ahead(messages).await;

@@ -21,7 +21,6 @@ use crate::transport::link::Watch;
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{
     Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Start, SubscribeOptions, Subscription,
-    TokioPlatform,
 };
 
 /// Time without a request after which a line is closed. An open line receives all messages of its room.
@@ -31,23 +30,22 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Devices with unreadable requests that a listener remembers.
 const UNREADABLE_MAX: usize = 1_024;
 
-type Opening = BoxFuture<'static, Result<Arc<Line>, Error>>;
+type Opening<P> = BoxFuture<'static, Result<Arc<Line<P>>, Error>>;
 
 /// The lines of a bus and its clones. A line is owned by its task and its requests, so it ends with the runtime at the
 /// latest.
-#[derive(Default)]
-pub(super) struct Lines {
-    open: Mutex<BTreeMap<RoomId, Weak<Line>>>,
+pub(super) struct Lines<P: Platform> {
+    open: Mutex<BTreeMap<RoomId, Weak<Line<P>>>>,
     /// Lookups in progress, which concurrent first requests to a subject share.
-    opening: Mutex<BTreeMap<Subject, WeakShared<Opening>>>,
+    opening: Mutex<BTreeMap<Subject, WeakShared<Opening<P>>>>,
 }
 
 /// Both directions of a room, for any number of requests.
-struct Line {
-    client: Client,
+struct Line<P: Platform> {
+    client: Client<P>,
     id: RoomId,
     subject: Subject,
-    publisher: RoomPublisher,
+    publisher: RoomPublisher<P>,
     state: Mutex<LineState>,
 }
 
@@ -63,8 +61,8 @@ struct LineState {
 }
 
 /// One request on a line.
-struct Call {
-    line: Arc<Line>,
+struct Call<P: Platform> {
+    line: Arc<Line<P>>,
     id: RequestId,
     inbox: mpsc::UnboundedReceiver<Heard>,
     /// The question may have reached a replier.
@@ -72,10 +70,10 @@ struct Call {
 }
 
 /// Receives the messages of a room that belong to requests.
-pub(super) struct Listener {
+pub(super) struct Listener<P: Platform> {
     room: RoomId,
-    subscription: Subscription<TokioPlatform>,
-    opener: Opener,
+    subscription: Subscription<P>,
+    opener: Opener<P>,
     /// Told about requests that cannot be read.
     pub on_unreadable: Option<Observer>,
     /// The devices whose last request could not be read. A requester repeats itself, and is reported only once.
@@ -84,7 +82,7 @@ pub(super) struct Listener {
 
 type Observer = Box<dyn FnMut(&Received, Error) + Send>;
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Sends a request to one free replier of a room, and waits up to `patience` for the answer. Any number of
     /// requests may run at the same time. The first request to a room opens a publisher and a subscription, which
     /// takes extra time. Later requests reuse both, until the room has had no request for a minute.
@@ -155,7 +153,7 @@ impl Unibus {
     }
 
     /// Opens a line, or waits for the one that another request is opening.
-    async fn open_line(&self, subject: &Subject) -> Result<Arc<Line>, Error> {
+    async fn open_line(&self, subject: &Subject) -> Result<Arc<Line<P>>, Error> {
         let opened = {
             let mut opening = self.lines.opening.lock();
             opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
@@ -168,15 +166,21 @@ impl Unibus {
     }
 }
 
-impl Lines {
+impl<P: Platform> Default for Lines<P> {
+    fn default() -> Self {
+        Self { open: Mutex::default(), opening: Mutex::default() }
+    }
+}
+
+impl<P: Platform> Lines<P> {
     /// Returns the open line to the room that had this subject when the line was opened.
-    fn find(&self, subject: &Subject) -> Option<Arc<Line>> {
+    fn find(&self, subject: &Subject) -> Option<Arc<Line<P>>> {
         let open = self.open.lock();
         let mut lines = open.values().filter_map(Weak::upgrade);
         lines.find(|line| line.subject == *subject && !line.state.lock().is_retired)
     }
 
-    fn insert(&self, line: &Arc<Line>) {
+    fn insert(&self, line: &Arc<Line<P>>) {
         let mut open = self.open.lock();
         open.retain(|_, line| line.strong_count() > 0);
         open.insert(line.id, Arc::downgrade(line));
@@ -190,8 +194,8 @@ impl Lines {
     }
 }
 
-impl Line {
-    async fn open(bus: Unibus, subject: Subject) -> Result<Arc<Self>, Error> {
+impl<P: Platform> Line<P> {
+    async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
         let publisher = bus.publisher(subject.as_str()).await?;
         let id = room_id(publisher.room())?;
         let client = bus.client.clone();
@@ -214,8 +218,9 @@ impl Line {
         if self.is_stored() { self.client.check_no_consumers(&self.subject).await } else { Ok(()) }
     }
 
-    async fn run(self: Arc<Self>, listener: Listener) {
+    async fn run(self: Arc<Self>, listener: Listener<P>) {
         let error = tokio::select! {
+            biased;
             error = self.dispatch(listener) => error,
             () = self.until_unused() => Error::new(ErrorCode::Draining, "the subscription for answers was closed"),
         };
@@ -226,7 +231,7 @@ impl Line {
     }
 
     /// Hands each message of a replier to its request, until the subscription fails.
-    async fn dispatch(&self, mut listener: Listener) -> Error {
+    async fn dispatch(&self, mut listener: Listener<P>) -> Error {
         loop {
             let (kind, id, message) = match listener.next().await {
                 Ok(heard) => heard,
@@ -259,8 +264,8 @@ impl Line {
     }
 }
 
-impl Call {
-    fn begin(line: Arc<Line>, id: RequestId) -> Self {
+impl<P: Platform> Call<P> {
+    fn begin(line: Arc<Line<P>>, id: RequestId) -> Self {
         let (sender, inbox) = mpsc::unbounded_channel();
         let mut state = line.state.lock();
         if state.ended.is_none() {
@@ -271,7 +276,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl<P: Platform> Drop for Call<P> {
     fn drop(&mut self) {
         let mut state = self.line.state.lock();
         state.waiting.remove(&self.id);
@@ -279,10 +284,10 @@ impl Drop for Call {
     }
 }
 
-impl Exchange for Call {
-    type Platform = TokioPlatform;
+impl<P: Platform> Exchange for Call<P> {
+    type Platform = P;
 
-    fn platform(&self) -> &TokioPlatform {
+    fn platform(&self) -> &P {
         &self.line.client.core.platform
     }
 
@@ -314,9 +319,9 @@ impl Exchange for Call {
     }
 }
 
-impl Listener {
+impl<P: Platform> Listener<P> {
     /// Subscribes to the room from now on.
-    pub async fn open(bus: &Unibus, subject: &Subject, room: RoomId) -> Result<Self, Error> {
+    pub async fn open(bus: &Unibus<P>, subject: &Subject, room: RoomId) -> Result<Self, Error> {
         let opener = Opener::new(bus.keys());
         let filter = filter_of(subject);
         let subscription = bus.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;

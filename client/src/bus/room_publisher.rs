@@ -1,15 +1,18 @@
 //! Publishing through the front door: encrypted and plaintext rooms take the same calls.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::v1;
 
+use super::close::Pending;
 use crate::e2e::{AckFuture, Seals};
 use crate::raw::rooms::is_guest_in;
 use crate::{
-    Ack, Client, Error, ErrorCode, Message, MessageId, Publisher, PublisherBuilder, ResumePoint, Seen, TokioPlatform,
+    Ack, Client, Error, ErrorCode, Message, MessageId, Platform, Publisher, PublisherBuilder, ResumePoint, Seen,
+    TokioPlatform,
 };
 
 /// Attempts to publish while other programs with the same key come between.
@@ -27,23 +30,21 @@ const ATTEMPTS_MAX: usize = 8;
 /// # Ok(())
 /// # }
 /// ```
-pub struct RoomPublisher {
-    client: Client,
+pub struct RoomPublisher<P: Platform = TokioPlatform> {
+    client: Client<P>,
     publisher: Publisher,
-    seals: Seals,
+    seals: Seals<P>,
+    pending: Arc<Pending>,
 }
 
-impl RoomPublisher {
-    pub(crate) async fn open(
-        client: Client,
-        seals: Seals,
-        builder: PublisherBuilder<TokioPlatform>,
-    ) -> Result<Self, Error> {
+impl<P: Platform> RoomPublisher<P> {
+    pub(crate) async fn open(client: Client<P>, seals: Seals<P>, builder: PublisherBuilder<P>) -> Result<Self, Error> {
         // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
         // number.
         let goes_on = seals.likes_many() && builder.is_chosen();
         let publisher = if goes_on { builder.go_on() } else { builder }.open().await?;
-        Ok(Self { client, publisher, seals })
+        let pending = client.core.shared();
+        Ok(Self { client, publisher, seals, pending })
     }
 
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
@@ -58,7 +59,7 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         self.seals.send(&self.publisher, message.into()).await
     }
 
@@ -76,9 +77,9 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         let answers = self.seals.enqueue(&self.publisher, messages).await?;
-        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
     /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
@@ -95,9 +96,9 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         let answers = self.seals.submit(&self.publisher, messages).await?;
-        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
     /// Asks the nodes how many messages of this producer they have stored or refused, including those of earlier runs.
@@ -178,7 +179,7 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn send_with_id(&self, id: impl Into<MessageId>, message: impl Into<Message>) -> Result<Ack, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         self.seals.send_with_id(&self.client, &self.publisher, id.into(), message.into()).await
     }
 
@@ -194,9 +195,9 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         let answers = self.seals.submit_with_ids(&self.client, &self.publisher, messages).await?;
-        Ok(self.client.core.bus.pending.track(self.publisher.producer_id(), answers))
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
     /// Returns whether all nodes know message ids, which they do once the upgrade from an older version is complete.
@@ -295,7 +296,7 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
-        let _running = self.client.core.bus.pending.call().await;
+        let _running = self.pending.call().await;
         if let [message] = &messages[..]
             && (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len())
             && self.knows_ids().await?
@@ -343,7 +344,7 @@ impl RoomPublisher {
     }
 
     /// A publisher for the messages of a key.
-    fn keyed(&self, key: &str, kept: Duration) -> Result<PublisherBuilder<TokioPlatform>, Error> {
+    fn keyed(&self, key: &str, kept: Duration) -> Result<PublisherBuilder<P>, Error> {
         let id = RoomId::from_bytes(&self.room().room_id);
         let id = id.map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         let publisher = self.client.publisher(id).named(key);

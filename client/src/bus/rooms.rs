@@ -8,7 +8,7 @@ use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
 
 use super::{Unibus, invalid, subject};
 use crate::e2e::GivenHistory;
-use crate::{CreatedRoom, Error, ErrorCode};
+use crate::{CreatedRoom, Error, ErrorCode, Platform};
 
 /// The result of adding a member to a room.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub struct AddedMember {
     pub history: Result<Option<GivenHistory>, Error>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Looks up a room. It never creates one: the error is `ROOM_NOT_FOUND` if the room does not exist or the caller
     /// may not read it.
     ///

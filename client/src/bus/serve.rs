@@ -32,28 +32,28 @@ use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatfo
 /// # }
 /// ```
 #[must_use = "it answers requests only while it runs"]
-pub struct Service {
-    listener: Listener,
-    speaker: Arc<Speaker>,
+pub struct Service<P: Platform = TokioPlatform> {
+    listener: Listener<P>,
+    speaker: Arc<Speaker<P>>,
     parallel: usize,
     requests_max: u64,
 }
 
 /// A request that a handler works on.
-pub struct Request {
+pub struct Request<P: Platform = TokioPlatform> {
     /// The question, with its sender.
     pub message: Received,
     id: RequestId,
-    speaker: Arc<Speaker>,
+    speaker: Arc<Speaker<P>>,
 }
 
 /// Publishes the messages of a service.
-struct Speaker {
-    bus: Unibus,
+struct Speaker<P: Platform> {
+    bus: Unibus<P>,
     subject: Subject,
     room: RoomId,
     /// `None` after a failure, until the next message opens another publisher.
-    publisher: Mutex<Option<Arc<RoomPublisher>>>,
+    publisher: Mutex<Option<Arc<RoomPublisher<P>>>>,
 }
 
 /// The end of something that a service has begun.
@@ -67,8 +67,8 @@ enum Done {
 }
 
 /// The state of a running service.
-struct Desk {
-    speaker: Arc<Speaker>,
+struct Desk<P: Platform> {
+    speaker: Arc<Speaker<P>>,
     parallel: usize,
     /// Number of requests that the service may still accept.
     left: u64,
@@ -81,13 +81,13 @@ struct Desk {
     /// Accepted requests without an answer.
     accepted: BTreeSet<RequestId>,
     /// The accepted requests that wait for a handler, because they arrived after their offer had lapsed.
-    queue: VecDeque<Request>,
+    queue: VecDeque<Request<P>>,
     answers: Answers,
     answered: u64,
     tasks: FuturesUnordered<BoxFuture<'static, Result<Done, Error>>>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Subscribes to the requests of a room. Any number of services share the work, and each request goes to one of
     /// them. Call [`Service::run`] to answer.
     ///
@@ -100,7 +100,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn serve(&self, room: &str) -> Result<Service, Error> {
+    pub async fn serve(&self, room: &str) -> Result<Service<P>, Error> {
         let publisher = self.publisher(room).await?;
         let subject = subject(room)?;
         let room = room_id(publisher.room())?;
@@ -111,7 +111,7 @@ impl Unibus {
     }
 }
 
-impl Service {
+impl<P: Platform> Service<P> {
     /// Sets the maximum number of handlers that run at the same time. The default and the minimum are 1.
     ///
     /// See the example of [`Service`].
@@ -156,7 +156,7 @@ impl Service {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<F, A, E>(self, handler: impl FnMut(Request) -> F) -> Result<u64, Error>
+    pub async fn run<F, A, E>(self, handler: impl FnMut(Request<P>) -> F) -> Result<u64, Error>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
         A: Into<Message>,
@@ -180,7 +180,7 @@ impl Service {
     pub async fn run_until<F, A, E>(
         self,
         stop: impl Future<Output = ()>,
-        mut handler: impl FnMut(Request) -> F,
+        mut handler: impl FnMut(Request<P>) -> F,
     ) -> Result<u64, Error>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
@@ -189,7 +189,7 @@ impl Service {
     {
         let mut stop = pin!(stop);
         // The stream keeps an unfinished call of the listener, which must not be cancelled.
-        let next = |mut listener: Listener| async move { Some((listener.next().await, listener)) };
+        let next = |mut listener: Listener<P>| async move { Some((listener.next().await, listener)) };
         let mut messages = stream::unfold(self.listener, next).boxed();
         let mut desk = Desk::new(self.speaker, self.parallel, self.requests_max);
         let mut failure = None;
@@ -223,7 +223,7 @@ impl Service {
     }
 }
 
-impl Request {
+impl<P: Platform> Request<P> {
     /// Shows the requester a part of the answer while the handler still works. `offset` is the number of bytes before
     /// the part. Parts may be lost, so the handler must still return the whole answer.
     ///
@@ -240,8 +240,8 @@ impl Request {
     }
 }
 
-impl Speaker {
-    fn platform(&self) -> &TokioPlatform {
+impl<P: Platform> Speaker<P> {
+    fn platform(&self) -> &P {
         &self.bus.client.core.platform
     }
 
@@ -253,7 +253,7 @@ impl Speaker {
     }
 
     /// Returns the current publisher, and opens another one if the last one has failed.
-    async fn publisher(&self) -> Result<Arc<RoomPublisher>, Error> {
+    async fn publisher(&self) -> Result<Arc<RoomPublisher<P>>, Error> {
         if let Some(publisher) = self.publisher.lock().clone() {
             return Ok(publisher);
         }
@@ -297,8 +297,8 @@ impl Speaker {
     }
 }
 
-impl Desk {
-    fn new(speaker: Arc<Speaker>, parallel: usize, requests_max: u64) -> Self {
+impl<P: Platform> Desk<P> {
+    fn new(speaker: Arc<Speaker<P>>, parallel: usize, requests_max: u64) -> Self {
         Self {
             speaker,
             parallel,
@@ -369,7 +369,7 @@ impl Desk {
     }
 
     /// Returns the next accepted request if a handler is free.
-    fn next_request(&mut self) -> Option<Request> {
+    fn next_request(&mut self) -> Option<Request<P>> {
         let running = self.accepted.len() - self.queue.len();
         if running < self.parallel { self.queue.pop_front() } else { None }
     }

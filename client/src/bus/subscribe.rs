@@ -12,11 +12,13 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
-use super::{Position, Unibus, filter_of, invalid, room_id, subject};
+use super::{Unibus, filter_of, invalid, room_id, subject};
 use crate::e2e::{Opener, Refusal};
-use crate::{Error, ErrorCode, Item, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+use crate::{
+    Error, ErrorCode, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform,
+};
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
     /// Without a `from_...` call the subscription begins with the next message that is published.
     ///
@@ -31,7 +33,7 @@ impl Unibus {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn subscribe(&self, filter: &str) -> Subscribe {
+    pub fn subscribe(&self, filter: &str) -> Subscribe<P> {
         Subscribe {
             bus: self.clone(),
             filter: filter.into(),
@@ -82,8 +84,8 @@ impl Unibus {
 /// # }
 /// ```
 #[must_use = "it begins when it is awaited"]
-pub struct Subscribe {
-    bus: Unibus,
+pub struct Subscribe<P: Platform = TokioPlatform> {
+    bus: Unibus<P>,
     filter: String,
     start: Start,
     /// The number of stored messages to begin with, in place of `start`.
@@ -92,7 +94,7 @@ pub struct Subscribe {
     options: SubscribeOptions,
 }
 
-impl Subscribe {
+impl<P: Platform> Subscribe<P> {
     /// Begins with the oldest message that each room still has.
     ///
     /// See the example of [`Subscribe`].
@@ -152,7 +154,7 @@ impl Subscribe {
         self
     }
 
-    async fn open(self) -> Result<Messages, Error> {
+    async fn open(self) -> Result<Messages<P>, Error> {
         let filter: SubjectFilter =
             self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
         if let Some(position) = self.after {
@@ -188,8 +190,8 @@ impl Subscribe {
     }
 }
 
-impl IntoFuture for Subscribe {
-    type Output = Result<Messages, Error>;
+impl<P: Platform> IntoFuture for Subscribe<P> {
+    type Output = Result<Messages<P>, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -202,8 +204,8 @@ const TOGETHER_MAX: usize = 512;
 const TOGETHER_BYTES_MAX: usize = 4 << 20;
 
 /// Result of a step.
-struct Left {
-    opener: Opener,
+struct Left<P: Platform> {
+    opener: Opener<P>,
     opened: Vec<(Item, Option<Refusal>)>,
     /// Items that an error kept from being opened, to be tried again.
     rest: Vec<Item>,
@@ -211,7 +213,7 @@ struct Left {
 }
 
 /// A wait for the next item, which returns the subscription with it.
-type Waiting = BoxFuture<'static, (Box<Subscription<TokioPlatform>>, Option<Result<Item, Error>>)>;
+type Waiting<P> = BoxFuture<'static, (Box<Subscription<P>>, Option<Result<Item, Error>>)>;
 
 /// The next step of a reader.
 #[allow(clippy::large_enum_variant, reason = "items are the common case")]
@@ -224,16 +226,16 @@ enum Next {
 /// A running subscription. When its node dies it continues at another one, without a gap or a duplicate.
 ///
 /// It is also a [`Stream`] with the items of [`next`](Self::next).
-pub struct Messages {
+pub struct Messages<P: Platform = TokioPlatform> {
     /// `None` while `waiting` uses it.
-    subscription: Option<Box<Subscription<TokioPlatform>>>,
+    subscription: Option<Box<Subscription<P>>>,
     /// The wait of the [`Stream`], which must keep its timers and its connection attempt from one poll to the next.
-    waiting: Option<Waiting>,
+    waiting: Option<Waiting<P>>,
     /// `None` while a step uses it.
-    opener: Option<Opener>,
+    opener: Option<Opener<P>>,
     /// The current step, which opens items or saves which messages were seen. It must run to its end, so it stays
     /// here when a caller drops its future.
-    step: Option<BoxFuture<'static, Left>>,
+    step: Option<BoxFuture<'static, Left<P>>>,
     /// Items as they were received, and opened ones.
     received: Vec<Item>,
     opened: VecDeque<(Item, Option<Refusal>)>,
@@ -247,8 +249,8 @@ pub struct Messages {
     last_position: Option<Position>,
 }
 
-impl Messages {
-    fn new(subscription: Subscription<TokioPlatform>, opener: Opener) -> Self {
+impl<P: Platform> Messages<P> {
+    fn new(subscription: Subscription<P>, opener: Opener<P>) -> Self {
         Self {
             subscription: Some(Box::new(subscription)),
             waiting: None,
@@ -518,7 +520,10 @@ impl Messages {
     }
 }
 
-impl Stream for Messages {
+// No field is ever pinned in place.
+impl<P: Platform> Unpin for Messages<P> {}
+
+impl<P: Platform> Stream for Messages<P> {
     type Item = Result<Received, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

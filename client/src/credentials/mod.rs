@@ -171,12 +171,7 @@ impl Credentials {
                 self.nodes.join(", ")
             ));
         }
-        // A revocation has the same code as a missing right, so only the node's words tell them apart.
-        let is_revoked =
-            error.message.contains("sign-in:") || error.message.contains(&format!("user {user} is revoked"));
-        let is_refused = error.code == ErrorCode::Unauthenticated
-            || (matches!(error.code, ErrorCode::Forbidden | ErrorCode::DeviceNotFound) && is_revoked);
-        is_refused.then(|| {
+        error.refuses_credentials_of(user.as_str()).then(|| {
             format!(
                 "the credentials from {} are those of user {user}; an admin can check that user with `unibusctl user \
                  info {user}`, and undo a revocation with `unibusctl user reinstate {user}`; a revoked device or a \

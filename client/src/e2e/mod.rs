@@ -18,7 +18,6 @@ mod inbound;
 mod keyring;
 mod olm;
 mod outbound;
-mod refusal;
 mod rooms;
 mod roster;
 mod saved_keys;
@@ -28,8 +27,8 @@ mod trail;
 mod trust;
 mod trust_file;
 
+pub use crate::error::refusal::{Outlook, Refusal};
 pub use backup::{BadRecoveryKey, RecoveryKey};
-pub use refusal::{Outlook, Refusal};
 #[allow(deprecated, reason = "programs written for earlier versions use it")]
 pub use rooms::Answer;
 pub use rooms::{AckFuture, Opener, Seals};

@@ -25,6 +25,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
+use crate::error::reason::KEY_STORE;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode, Situation};
 
@@ -338,6 +339,6 @@ fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
 }
 
 fn of_kind(code: ErrorCode, path: &Path, error: impl std::fmt::Display) -> Error {
-    let error = Error::new(code, format!("keys of this device in {}: {error}", path.display()));
+    let error = Error::new(code, format!("{KEY_STORE}{}: {error}", path.display()));
     Error { situation: Situation::KeyStore, ..error }
 }

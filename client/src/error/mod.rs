@@ -1,6 +1,8 @@
 //! The SDK's error type: the cause, whether the call may have had an effect, and whether to repeat it.
 
 pub(crate) mod cause;
+pub(crate) mod reason;
+pub(crate) mod refusal;
 pub(crate) mod remedy;
 
 use std::fmt;
@@ -15,6 +17,7 @@ use unibus_proto::v1;
 pub use unibus_proto::code::ErrorCode;
 
 use crate::error::cause::situation;
+use crate::error::reason::Reason;
 
 /// The domain of the details that nodes attach to a status.
 const DOMAIN: &str = "unibus";
@@ -77,7 +80,7 @@ impl Error {
 
     /// Returns whether the same call may succeed later or at another node.
     pub fn is_transient(&self) -> bool {
-        matches!(self.code.retry(), Retry::Safe | Retry::SameId) && !self.has_consumed_source()
+        matches!(self.code.retry(), Retry::Safe | Retry::SameId) && !self.has(Reason::SourceConsumed)
     }
 
     /// The error for a node that could not be reached; nothing was sent.

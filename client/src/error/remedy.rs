@@ -1,100 +1,17 @@
 //! Tells the caller of a failed call whether to retry, whether the call took effect, and how to repair the cause.
 
 use unibus_proto::code::{Outcome, Retry};
-use unibus_proto::position::Sequence;
 
-use crate::e2e::{Outlook, Refusal};
-use crate::{Error, ErrorCode, Received, Situation};
-
-/// All refusals. `Error` cannot gain a field without breaking programs that build one, so the end of its message
-/// carries the refusal.
-const REFUSALS: [Refusal; 11] = [
-    Refusal::NotEncrypted,
-    Refusal::KeyPending,
-    Refusal::Withheld,
-    Refusal::BadCert,
-    Refusal::GhostSender,
-    Refusal::Forked,
-    Refusal::Forged,
-    Refusal::Misbound,
-    Refusal::Replay,
-    Refusal::Rollback,
-    Refusal::Stale,
-];
-
-/// The end of the message of an upload that has failed after it took bytes from its source.
-const SOURCE_CONSUMED: &str = "; the source is consumed, so repeating the call with it would store a truncated file";
-
-/// The end of the message of a reply to a message that a restore has lost.
-const MESSAGE_LOST: &str = ", so that sequence may name another message now; nothing was published";
-
-/// Returns the end of the error message for an unreadable message.
-fn ending(refusal: Refusal) -> String {
-    format!("cannot be decrypted or verified: {refusal} [{}]", refusal.as_str())
-}
-
-/// Returns the error code for an unreadable message. A missing key is no damage.
-fn code_of(refusal: Refusal) -> ErrorCode {
-    match refusal.outlook() {
-        Outlook::Later | Outlook::Elsewhere => ErrorCode::Forbidden,
-        Outlook::Never => ErrorCode::Corrupt,
-    }
-}
+use super::reason::Reason;
+use super::refusal::{Outlook, Refusal};
+use super::{Error, ErrorCode, Situation};
 
 impl Error {
-    /// Creates the error for a message that cannot be read. The code is `FORBIDDEN` if this device lacks the key, and
-    /// `CORRUPT` if no device accepts the message.
-    pub fn unreadable(message: &Received, refusal: Refusal) -> Self {
-        let Received { subject, sequence, .. } = message;
-        let text = format!("the message with sequence number {sequence} in room {subject} {}", ending(refusal));
-        Self::new(code_of(refusal), text)
-    }
-
-    /// Returns the reason why a message cannot be read, if the error is about one such message. A subscription
-    /// continues after this kind of error.
-    ///
-    /// ```no_run
-    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), unibus_client::Error> {
-    /// while let Some(message) = messages.next().await {
-    ///     match message {
-    ///         Err(error) if error.refusal().is_some() => eprintln!("skipped: {error}"),
-    ///         message => println!("{:?}", message?.body),
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn refusal(&self) -> Option<Refusal> {
-        REFUSALS.into_iter().find(|&refusal| self.code == code_of(refusal) && self.message.ends_with(&ending(refusal)))
-    }
-
-    /// Creates the error for a reply to a message at or behind the cut of a restore.
-    pub(crate) fn of_lost_message(sequence: Sequence, cut: Sequence) -> Self {
-        let message = format!(
-            "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
-             {cut} on{MESSAGE_LOST}"
-        );
-        Self::new(ErrorCode::OutOfRange, message)
-    }
-
-    fn is_of_lost_message(&self) -> bool {
-        self.message.ends_with(MESSAGE_LOST)
-    }
-
-    /// Adds that the call has taken bytes from a source that it cannot rewind.
-    pub(crate) fn after_consuming_source(self) -> Self {
-        Self { message: self.message + SOURCE_CONSUMED, ..self }
-    }
-
-    pub(super) fn has_consumed_source(&self) -> bool {
-        self.message.ends_with(SOURCE_CONSUMED)
-    }
-
     /// Returns whether and how the call may be repeated. Unlike [`ErrorCode::retry`], it takes all attempts of the
     /// call into account.
     pub fn retry(&self) -> Retry {
         match (self.outcome, self.code.outcome()) {
-            _ if self.has_consumed_source() || self.is_of_lost_message() => Retry::Never,
+            _ if self.has(Reason::SourceConsumed) || self.has(Reason::MessageLost) => Retry::Never,
             // An earlier attempt may have taken effect.
             (Outcome::Unknown, Outcome::None) => Retry::SameId,
             // The call was never sent.
@@ -115,8 +32,8 @@ impl Error {
             return Some(remedy_of_refusal(refusal));
         }
         match (self.situation, self.retry()) {
-            _ if self.has_consumed_source() => Some("open the source again, and pass the new one"),
-            _ if self.is_of_lost_message() => Some("drop the answer, or publish it as a message that is no reply"),
+            _ if self.has(Reason::SourceConsumed) => Some("open the source again, and pass the new one"),
+            _ if self.has(Reason::MessageLost) => Some("drop the answer, or publish it as a message that is no reply"),
             (Situation::WrongTime, _) => Some(
                 "set the clock of this machine; if the clock is correct, the nodes' certificates have expired, and an \
                  operator must renew them",
@@ -129,7 +46,7 @@ impl Error {
             }),
             (Situation::Plain, Retry::SameId) => Some("check whether the call took effect before you repeat it"),
             // The usual remedy of this code is for damaged files.
-            _ if self.code == ErrorCode::Corrupt && self.message.contains("a node lies") => {
+            _ if self.code == ErrorCode::Corrupt && self.has(Reason::NodeLies) => {
                 Some("ask an admin whether the cluster was restored; if it was not, distrust that node")
             }
             _ => remedy_of_code(self.code),
@@ -190,25 +107,13 @@ fn remedy_of_code(code: ErrorCode) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::id::RoomId;
+    use unibus_proto::position::Sequence;
 
     use super::*;
+    use crate::error::reason::REFUSALS;
 
     fn unreadable(refusal: Refusal) -> Error {
-        let message = Received {
-            room_id: RoomId([7; 16]),
-            subject: "team.secrets".into(),
-            sequence: Sequence(7),
-            ephemeral: false,
-            time_ms: 0,
-            user: "alice".into(),
-            device: Default::default(),
-            producer: Default::default(),
-            number: 1,
-            headers: Vec::new(),
-            body: "sealed".into(),
-        };
-        Error::unreadable(&message, refusal)
+        Error::of_refusal("team.secrets", Sequence(7), refusal)
     }
 
     #[test]

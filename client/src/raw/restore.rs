@@ -1,6 +1,7 @@
 //! Restores of the cluster: where they have cut the timelines of rooms, and the notices that confirm them.
 
 use std::fmt;
+use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tonic::{Code, Response};
@@ -10,6 +11,7 @@ use unibus_proto::v1;
 use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
 use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::event::Events;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomKey};
@@ -49,35 +51,15 @@ impl fmt::Display for HistoryCut {
     }
 }
 
-impl Error {
-    /// The sequence at which a room continues, if this error of a subscription says that a restore of the cluster has
-    /// lost entries that were delivered. The subscription goes on after such an error.
-    pub fn cut(&self) -> Option<Sequence> {
-        self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
-    }
-
-    /// The room of a [cut](Self::cut): its subject, or its id if the subscription has delivered none of its entries.
-    pub fn cut_room(&self) -> Option<&str> {
-        self.cut()?;
-        Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
-    }
-
-    /// True if this is the news of a cut in a room that still exists. Every room keeps its creation, at sequence 0.
-    pub(crate) fn is_cut_of_kept_room(&self) -> bool {
-        self.cut().is_some_and(|cut| cut.0 > 0)
-    }
-
-    /// The error for which [`cut`](Self::cut) returns `sequence`. Its message begins with `room NAME: `.
-    pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
-        Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
-    }
-}
-
 impl<P: Platform> Client<P> {
     /// Reports each encrypted room that this device uses for the first time since a restore of the cluster. A watcher
     /// that does not keep up misses some. Subscriptions also report their own [cuts](Error::cut).
     pub fn history_cuts(&self) -> mpsc::Receiver<HistoryCut> {
-        self.core.cuts.watch()
+        self.cuts().watch()
+    }
+
+    pub(crate) fn cuts(&self) -> Arc<Events<HistoryCut>> {
+        self.core.shared()
     }
 
     /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None` if

@@ -25,7 +25,7 @@ unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::Find
 
 /// The writers of a client that have no write in flight, each with the number of its last write.
 #[derive(Default)]
-pub(crate) struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
+struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 
 impl<P: Platform> Client<P> {
     /// Returns whether a room has keys, locks or schedules, as `kind` selects, if the node is to be believed. Unlike
@@ -78,7 +78,7 @@ impl<P: Platform> Core<P> {
         target: &Target,
         request: v1::WriteStateRequest,
     ) -> Result<v1::WriteStateResponse, Error> {
-        let idle = self.writers.0.lock().pop();
+        let idle = self.shared::<IdleWriters>().0.lock().pop();
         let (writer, last) = idle.unwrap_or_else(|| (random(&self.platform), 0));
         let request = v1::WriteStateRequest { writer_id: writer.to_vec().into(), number: last + 1, ..request };
         let attempt = |rpc: Rpc| -> CallFuture<_> {
@@ -86,7 +86,7 @@ impl<P: Platform> Core<P> {
             Box::pin(async move { StateServiceClient::new(rpc.channel).write_state(request).await })
         };
         let answer = self.call_within(REPEAT_MAX, target, attempt).await;
-        self.writers.0.lock().push((writer, request.number));
+        self.shared::<IdleWriters>().0.lock().push((writer, request.number));
         answer
     }
 }

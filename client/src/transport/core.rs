@@ -2,7 +2,7 @@
 //! the error by its code, try the next node.
 
 use std::any::Any;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -14,9 +14,6 @@ use unibus_proto::id::{ClusterId, DeviceId, GroupId};
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
 
-use crate::bus::BusState;
-use crate::raw::publish::Lanes;
-use crate::raw::state::IdleWriters;
 use crate::transport::config::ClientConfig;
 use crate::transport::event::Events;
 use crate::transport::failover::{Deadline, Failover};
@@ -26,7 +23,7 @@ use crate::transport::nodes::{Node, NodeBook, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
 use crate::transport::signin::{Authorization, Tokens};
 use crate::transport::trace;
-use crate::{ClientEvent, Error, ErrorCode, HistoryCut};
+use crate::{ClientEvent, Error, ErrorCode};
 
 /// Time without a byte of the answer after which a read is also sent to another node. A read takes a node one or two
 /// round trips to its peers, of at most 300 ms each.
@@ -46,10 +43,8 @@ pub(crate) struct Core<P: Platform> {
     pub proof: OnceLock<(DeviceId, ActorProof)>,
     pub tokens: Tokens,
     pub events: Events,
-    pub cuts: Events<HistoryCut>,
-    pub lanes: Lanes,
-    pub writers: IdleWriters,
-    pub bus: BusState,
+    /// The state of the layers above: one value of each type.
+    shared: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
     /// The version of the caller's device list, with the time at which it was read.
     pub list_version: Mutex<Option<(Duration, u64)>>,
     nodes: Mutex<NodeBook>,
@@ -113,14 +108,22 @@ impl<P: Platform> Core<P> {
             proof: OnceLock::new(),
             tokens: Tokens::default(),
             events: Events::default(),
-            cuts: Events::default(),
-            lanes: Lanes::default(),
-            writers: IdleWriters::default(),
-            bus: BusState::default(),
+            shared: Mutex::default(),
             list_version: Mutex::default(),
             nodes: Mutex::new(nodes),
             told: Mutex::default(),
         }
+    }
+
+    /// Returns the value of type `T` that all handles of the client share, and creates it on first use.
+    pub fn shared<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut shared = self.shared.lock();
+        let found = shared.iter().find_map(|value| value.clone().downcast().ok());
+        found.unwrap_or_else(|| {
+            let created = Arc::<T>::default();
+            shared.push(created.clone());
+            created
+        })
     }
 
     pub fn nodes(&self) -> MutexGuard<'_, NodeBook> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout_at};
-use unibus_client::{Item, Received, Request};
+use unibus_client::{Item, Reason, Received, Request};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::subject::Subject;
@@ -79,7 +79,7 @@ fn is_literal(arguments: impl Iterator<Item = OsString>, question: &str) -> bool
 
 fn name_remedy(failure: Failure, room: &Subject) -> Failure {
     match failure.code.parse() {
-        Ok(ErrorCode::Invalid) if failure.message.contains("ephemeral") => failure.remedy(
+        Ok(ErrorCode::Invalid) if Reason::RoomHasConsumers.is_in(&failure.message) => failure.remedy(
             "create an ephemeral room with `unibusctl room create SUBJECT --ephemeral`, and use it for `reply` and \
              `request`",
         ),

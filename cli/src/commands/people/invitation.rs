@@ -1,8 +1,8 @@
 //! `user invite` and `user invitation`.
 
 use serde_json::{Value, json};
-use unibus_client::Client;
 use unibus_client::e2e::InvitationTerms;
+use unibus_client::{Client, Reason};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::InvitationToken;
 use unibus_proto::v1::{Invitation, RoomInvitation, StoredInvitation};
@@ -32,7 +32,7 @@ pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<(
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room member add SUBJECT {handle}"));
         }
-        if failure.message.contains("clients of version 0.1") {
+        if Reason::LocksOutOldClients.is_in(&failure.message) {
             return failure.remedy(format!(
                 "invite {handle} without that room, and run `unibusctl room member add` after {handle} has joined; or, if \
                  all members have upgraded, add --new-clients-only"

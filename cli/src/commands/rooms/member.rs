@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use unibus_client::e2e::GivenHistory;
 use unibus_client::state::Entry;
-use unibus_client::{AddedMember, Client};
+use unibus_client::{AddedMember, Client, Reason};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
@@ -182,7 +182,7 @@ fn unknown_user(failure: Failure, user: &Handle) -> Failure {
     if [ErrorCode::UserNotFound.as_str(), ErrorCode::DeviceNotFound.as_str()].contains(&failure.code.as_str()) {
         return failure.remedy(format!("unibusctl user add {user} --key {user}.pub"));
     }
-    if failure.message.contains("has not accepted the invitation") {
+    if Reason::InvitationPending.is_in(&failure.message) {
         return failure.remedy("`unibusctl user invitation list` shows whether the user has joined");
     }
     failure

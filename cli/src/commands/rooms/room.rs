@@ -1,7 +1,7 @@
 //! `room`.
 
 use serde_json::{Value, json};
-use unibus_client::{Client, RoomSettings};
+use unibus_client::{Client, Reason, RoomSettings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
@@ -71,7 +71,7 @@ async fn create(
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room info {subject}"));
         }
-        if failure.message.contains("policy forbids plaintext") {
+        if Reason::PlaintextForbidden.is_in(&failure.message) {
             return failure.remedy("run the command without --plaintext and --sign");
         }
         failure

@@ -11,14 +11,14 @@ use super::consumer_name;
 use super::source::open_message;
 use crate::bus::subject;
 use crate::e2e::{Opener, Refusal};
-use crate::{Client, Consumer, Error, Received, Unibus};
+use crate::{Client, Consumer, Error, Platform, Received, TokioPlatform, Unibus};
 
 /// The dead letters of one consumer.
-pub struct DeadLetters {
-    client: Client,
+pub struct DeadLetters<P: Platform = TokioPlatform> {
+    client: Client<P>,
     subject: Subject,
     name: ConsumerName,
-    opener: Opener,
+    opener: Opener<P>,
 }
 
 /// The message of a dead letter.
@@ -31,7 +31,7 @@ pub struct DeadLetter {
     pub refusal: Option<Refusal>,
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Returns a bus with the same connections and keys, whose calls about consumers name those of another user. See
     /// [`Client::with_consumers_of`] for the rights that this needs.
     ///
@@ -51,7 +51,7 @@ impl Unibus {
     /// println!("{} dead letters", bus.dead_letters("ops.jobs", "w")?.list().await?.len());
     /// # Ok(()) }
     /// ```
-    pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters, Error> {
+    pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters<P>, Error> {
         Ok(DeadLetters {
             client: self.client.clone(),
             subject: subject(room)?,
@@ -61,8 +61,8 @@ impl Unibus {
     }
 }
 
-impl DeadLetters {
-    fn consumer(&self) -> Consumer {
+impl<P: Platform> DeadLetters<P> {
+    fn consumer(&self) -> Consumer<P> {
         self.client.consumer(&self.subject, self.name.clone())
     }
 

@@ -14,7 +14,7 @@ use super::source::{Delivery, FETCH_WAIT, Source};
 use super::{Job, JobError, JobOutcome};
 use crate::bus::invalid;
 use crate::e2e::Refusal;
-use crate::{Error, ErrorCode, Platform, Received, in_same_trace};
+use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 
 /// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
 const DEFERRED_MAX: usize = 100;
@@ -22,8 +22,8 @@ const DEFERRED_MAX: usize = 100;
 /// The jobs of a consumer, from [`Worker::jobs`](super::Worker::jobs). Clones share the keys, and may fetch at the
 /// same time.
 #[derive(Clone)]
-pub struct Jobs {
-    source: Arc<Source>,
+pub struct Jobs<P: Platform = TokioPlatform> {
+    source: Arc<Source<P>>,
     deferred: Arc<Mutex<VecDeque<(Received, Refusal)>>>,
 }
 
@@ -31,13 +31,13 @@ pub struct Jobs {
 /// [`job_timeout`](super::Worker::job_timeout) has passed. A dropped job is delivered again after the consumer's ack
 /// wait.
 #[must_use = "a job that is not settled is delivered again"]
-pub struct LeasedJob {
+pub struct LeasedJob<P: Platform = TokioPlatform> {
     job: Job,
-    lease: Lease,
+    lease: Lease<P>,
 }
 
-impl Jobs {
-    pub(super) fn new(source: Arc<Source>) -> Self {
+impl<P: Platform> Jobs<P> {
+    pub(super) fn new(source: Arc<Source<P>>) -> Self {
         Self { source, deferred: Arc::default() }
     }
 
@@ -52,7 +52,7 @@ impl Jobs {
     /// job.ack().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn next(&self) -> Result<LeasedJob, Error> {
+    pub async fn next(&self) -> Result<LeasedJob<P>, Error> {
         loop {
             if let Some(job) = self.fetch(1, FETCH_WAIT).await?.pop() {
                 return Ok(job);
@@ -73,7 +73,7 @@ impl Jobs {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob>, Error> {
+    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob<P>>, Error> {
         // Decryption must run to its end, so a task does the work. It releases the jobs that the caller has not taken.
         let fetched = Arc::new(Mutex::new(Vec::new()));
         let (caller, mut result) = mpsc::channel(1);
@@ -99,7 +99,7 @@ impl Jobs {
         caller: &mpsc::Sender<Result<(), Error>>,
         count_max: u32,
         wait: Duration,
-    ) -> Result<Vec<LeasedJob>, Error> {
+    ) -> Result<Vec<LeasedJob<P>>, Error> {
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
         while !caller.is_closed() {
@@ -122,7 +122,7 @@ impl Jobs {
     }
 
     /// Returns the job of a delivery, or notes that its message was deferred.
-    fn lease(&self, delivery: Delivery) -> Option<LeasedJob> {
+    fn lease(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
         match delivery {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
             Delivery::Deferred(message, refusal) => {
@@ -155,7 +155,7 @@ impl Jobs {
     /// jobs.settle(batch, unibus_client::JobOutcome::Done).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn settle(&self, jobs: Vec<LeasedJob>, outcome: JobOutcome) -> Result<(), Error> {
+    pub async fn settle(&self, jobs: Vec<LeasedJob<P>>, outcome: JobOutcome) -> Result<(), Error> {
         let mut result = Ok(());
         for leases in lease::by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
             result = result.and(lease::settle(leases, outcome).await);
@@ -187,7 +187,7 @@ impl Jobs {
     }
 }
 
-impl LeasedJob {
+impl<P: Platform> LeasedJob<P> {
     /// Acknowledges the job, so that it is not delivered again.
     ///
     /// Cancel safe: the job is either acknowledged or delivered again.
@@ -241,7 +241,7 @@ impl LeasedJob {
     }
 }
 
-impl Deref for LeasedJob {
+impl<P: Platform> Deref for LeasedJob<P> {
     type Target = Job;
 
     fn deref(&self) -> &Job {

@@ -13,15 +13,15 @@ use super::job::Action;
 use super::source::Source;
 use super::{FailedJob, JobError, JobOutcome};
 use crate::transport::platform::timeout;
-use crate::{Consumer, Error, Fetched, Platform, TokioPlatform, in_same_trace};
+use crate::{Consumer, Error, Fetched, Platform, in_same_trace};
 
 /// The messages of one fetch, whose leases are extended with one call.
-struct Batch {
-    source: Arc<Source>,
+struct Batch<P: Platform> {
+    source: Arc<Source<P>>,
     room_id: RoomId,
     subject: Arc<str>,
     /// It names the room by id, so that no result reaches a later room with the same subject.
-    consumer: Consumer,
+    consumer: Consumer<P>,
     renewal_interval: Duration,
     /// The messages that are still held, each with the time until which its lease is extended.
     deadlines: Mutex<BTreeMap<Sequence, Duration>>,
@@ -32,14 +32,18 @@ struct Batch {
 }
 
 /// The hold of a worker on one message. Dropping it ends the extensions, and reports nothing.
-pub(super) struct Lease {
-    batch: Arc<Batch>,
+pub(super) struct Lease<P: Platform> {
+    batch: Arc<Batch<P>>,
     pub(super) sequence: Sequence,
     pub(super) deliveries: u32,
 }
 
 /// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
-pub(super) fn begin(source: &Arc<Source>, consumer: &Consumer, fetched: &[Fetched]) -> Vec<Lease> {
+pub(super) fn begin<P: Platform>(
+    source: &Arc<Source<P>>,
+    consumer: &Consumer<P>,
+    fetched: &[Fetched],
+) -> Vec<Lease<P>> {
     let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
     let renewal_interval = consumer.renewal_interval();
     let history = consumer.history_of(first.sequence);
@@ -67,7 +71,12 @@ pub(super) fn begin(source: &Arc<Source>, consumer: &Consumer, fetched: &[Fetche
 }
 
 /// Extends the leases of a batch at each interval, until the batch is dropped.
-async fn renew(platform: TokioPlatform, batch: Weak<Batch>, interval: Duration, mut dropped: oneshot::Receiver<()>) {
+async fn renew<P: Platform>(
+    platform: P,
+    batch: Weak<Batch<P>>,
+    interval: Duration,
+    mut dropped: oneshot::Receiver<()>,
+) {
     while timeout(&platform, interval, &mut dropped).await.is_none() {
         let Some(batch) = batch.upgrade() else { return };
         let _renewing = batch.renewing.lock().await;
@@ -79,7 +88,7 @@ async fn renew(platform: TokioPlatform, batch: Weak<Batch>, interval: Duration, 
     }
 }
 
-impl Lease {
+impl<P: Platform> Lease<P> {
     /// The cluster's history in which the message was fetched.
     pub(super) fn history(&self) -> u64 {
         self.batch.consumer.history_of(self.sequence).unwrap_or_default()
@@ -101,7 +110,7 @@ impl Lease {
 
     /// Ends the extensions and waits for one that is on its way. An extension that arrived after the job's result
     /// would replace the delay of the next delivery by the ack wait.
-    async fn end(self) -> Arc<Batch> {
+    async fn end(self) -> Arc<Batch<P>> {
         let batch = self.batch.clone();
         drop(self);
         drop(batch.renewing.lock().await);
@@ -123,7 +132,7 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl<P: Platform> Drop for Lease<P> {
     fn drop(&mut self) {
         self.batch.deadlines.lock().remove(&self.sequence);
     }
@@ -131,9 +140,9 @@ impl Drop for Lease {
 
 /// Groups leases by their consumers, and orders each group by sequence. A consumer has a room, a user and a name.
 /// Leases from before a restore of the cluster form groups of their own.
-pub(super) fn by_consumer(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
+pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lease<P>>> {
     leases.sort_by_key(|lease| lease.sequence);
-    let mut consumers = BTreeMap::<_, Vec<Lease>>::new();
+    let mut consumers = BTreeMap::<_, Vec<Lease<P>>>::new();
     for lease in leases {
         let source = &lease.batch.source;
         let consumer = (lease.room_id(), source.client.identity().handle.clone(), source.name.clone());
@@ -143,7 +152,7 @@ pub(super) fn by_consumer(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
 }
 
 /// Reports the same outcome for leases of one consumer.
-pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<(), Error> {
+pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
     let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
     let mut last = None;
     for lease in leases {
@@ -154,7 +163,11 @@ pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<()
 }
 
 /// Reports the same outcome for messages of a consumer.
-pub(super) async fn report(consumer: &Consumer, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
+pub(super) async fn report<P: Platform>(
+    consumer: &Consumer<P>,
+    sequences: Vec<Sequence>,
+    outcome: JobOutcome,
+) -> Result<(), Error> {
     match outcome {
         JobOutcome::Done => consumer.ack(sequences).await,
         JobOutcome::Retry => consumer.nak(sequences, Duration::ZERO).await,

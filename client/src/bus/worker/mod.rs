@@ -25,7 +25,7 @@ pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent
 pub use self::jobs::{Jobs, LeasedJob};
 use self::source::Source;
 use super::{Unibus, invalid};
-use crate::{Error, RoomKey, Start};
+use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
 
 /// Default time for which a worker keeps a job: far more than usual jobs take, and a hung one is retried the same day.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -34,7 +34,7 @@ fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
     text.parse().map_err(|why| invalid(&format!("consumer {text:?}"), why))
 }
 
-impl Unibus {
+impl<P: Platform> Unibus<P> {
     /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
     /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it
     /// was created.
@@ -70,7 +70,7 @@ impl Unibus {
     /// worker.run(|job| async move { Ok(tokio::fs::write("last-job", &job.message.body).await?) }).await?;
     /// # Ok(()) }
     /// ```
-    pub fn worker(&self, rooms: &str, name: &str) -> Worker {
+    pub fn worker(&self, rooms: &str, name: &str) -> Worker<P> {
         Worker {
             bus: self.clone(),
             rooms: rooms.into(),
@@ -98,8 +98,8 @@ impl Unibus {
 ///
 /// If the consumer has a key header, jobs with the same key run one after another, however many run in parallel.
 #[must_use = "it begins with `run` or `jobs`"]
-pub struct Worker {
-    bus: Unibus,
+pub struct Worker<P: Platform = TokioPlatform> {
+    bus: Unibus<P>,
     rooms: String,
     name: String,
     room_id: Option<RoomId>,
@@ -115,7 +115,7 @@ pub struct Worker {
     on_event: Box<dyn FnMut(WorkerEvent) + Send>,
 }
 
-impl Worker {
+impl<P: Platform> Worker<P> {
     /// Sets the maximum number of handlers that run at a time. The default and the minimum is 1.
     ///
     /// ```no_run
@@ -283,7 +283,7 @@ impl Worker {
     /// jobs.next().await?.ack().await?;
     /// # Ok(()) }
     /// ```
-    pub fn jobs(self) -> Result<Jobs, Error> {
+    pub fn jobs(self) -> Result<Jobs<P>, Error> {
         Ok(Jobs::new(Source::new(&self)?))
     }
 }

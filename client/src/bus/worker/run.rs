@@ -33,9 +33,9 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 const FAST_BATCH: Duration = Duration::from_millis(200);
 
 /// The end of something that the loop has begun.
-enum Step {
-    Opened(Result<Vec<Delivery>, Error>),
-    Handled(Lease, Result<(), JobError>),
+enum Step<P: Platform> {
+    Opened(Result<Vec<Delivery<P>>, Error>),
+    Handled(Lease<P>, Result<(), JobError>),
     /// The number of jobs that a call was about, and its result.
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
@@ -46,23 +46,23 @@ enum Step {
     Paused,
 }
 
-struct Run {
-    settings: Worker,
-    source: Arc<Source>,
+struct Run<P: Platform> {
+    settings: Worker<P>,
+    source: Arc<Source<P>>,
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
-    fetch: Option<BoxFuture<'static, Result<Sealed, Error>>>,
-    steps: FuturesUnordered<BoxFuture<'static, Step>>,
+    fetch: Option<BoxFuture<'static, Result<Sealed<P>, Error>>>,
+    steps: FuturesUnordered<BoxFuture<'static, Step<P>>>,
     is_opening: bool,
     order: Order,
     /// An ordered worker asks the consumer whether a job has its turn, or pauses because it has not.
     awaits_turn: bool,
     /// Deliveries that wait for a free handler, and the time at which their jobs are released.
-    queue: VecDeque<Delivery>,
+    queue: VecDeque<Delivery<P>>,
     release_at: Option<Duration>,
     /// Number of handlers that run.
     running: usize,
     /// Jobs that wait for their acknowledgement, and the time at which it is sent.
-    done: Vec<Lease>,
+    done: Vec<Lease<P>>,
     ack_at: Option<Duration>,
     /// Number of jobs that are queued, running, done, or being settled.
     unsettled: usize,
@@ -84,7 +84,10 @@ struct Run {
 }
 
 /// Runs a worker to its end.
-pub(super) async fn run<F>(settings: Worker, mut handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+pub(super) async fn run<P: Platform, F>(
+    settings: Worker<P>,
+    mut handler: impl FnMut(Job) -> F,
+) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
@@ -108,8 +111,8 @@ where
     }
 }
 
-impl Run {
-    fn new(mut settings: Worker) -> Result<Self, Error> {
+impl<P: Platform> Run<P> {
+    fn new(mut settings: Worker<P>) -> Result<Self, Error> {
         if settings.in_order {
             settings.parallel = 1;
         }
@@ -224,7 +227,7 @@ impl Run {
         });
     }
 
-    fn on_fetched(&mut self, fetched: Result<Sealed, Error>) {
+    fn on_fetched(&mut self, fetched: Result<Sealed<P>, Error>) {
         self.fetch = None;
         match fetched {
             Err(error) => self.fail(error),
@@ -237,7 +240,7 @@ impl Run {
         }
     }
 
-    fn on_opened(&mut self, deliveries: Result<Vec<Delivery>, Error>) {
+    fn on_opened(&mut self, deliveries: Result<Vec<Delivery<P>>, Error>) {
         self.is_opening = false;
         let deliveries = match deliveries {
             Ok(deliveries) => deliveries,
@@ -256,7 +259,7 @@ impl Run {
 
     /// Takes the next job from the queue if a handler is free. Deferred messages are reported in their turn, so that
     /// the program sees all deliveries in order.
-    fn next_job(&mut self) -> Option<(Job, Lease)> {
+    fn next_job(&mut self) -> Option<(Job, Lease<P>)> {
         while self.running < self.settings.parallel {
             let has_turn = match self.queue.front()? {
                 Delivery::Job(job, _) => !self.settings.in_order || self.order.take_turn(&job.message),
@@ -333,7 +336,7 @@ impl Run {
         }
     }
 
-    fn start(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease) {
+    fn start(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease<P>) {
         // The text of a panic may quote the message.
         let work = work.map(|result| result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
         let platform = self.source.platform().clone();
@@ -355,7 +358,7 @@ impl Run {
         }));
     }
 
-    fn on_handled(&mut self, lease: Lease, result: Result<(), JobError>) {
+    fn on_handled(&mut self, lease: Lease<P>, result: Result<(), JobError>) {
         self.running -= 1;
         match result {
             Ok(()) => {
@@ -384,7 +387,7 @@ impl Run {
         self.ack_at = None;
         for leases in lease::by_consumer(std::mem::take(&mut self.done)) {
             let event =
-                |lease: &Lease| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
+                |lease: &Lease<P>| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
             let events = leases.iter().map(event).collect();
             self.settle(leases, JobOutcome::Done, events);
         }
@@ -397,7 +400,7 @@ impl Run {
         }
     }
 
-    fn take_queued_jobs(&mut self) -> Vec<Lease> {
+    fn take_queued_jobs(&mut self) -> Vec<Lease<P>> {
         self.release_at = None;
         let mut leases = Vec::new();
         for delivery in std::mem::take(&mut self.queue) {
@@ -409,7 +412,7 @@ impl Run {
         leases
     }
 
-    fn release(&mut self, leases: Vec<Lease>) {
+    fn release(&mut self, leases: Vec<Lease<P>>) {
         self.remaining = self.remaining.saturating_add(leases.len() as u64);
         for leases in lease::by_consumer(leases) {
             self.settle(leases, JobOutcome::Release, Vec::new());
@@ -417,7 +420,7 @@ impl Run {
     }
 
     /// Settles jobs of one room. The program gets `events` if that succeeds.
-    fn settle(&mut self, leases: Vec<Lease>, outcome: JobOutcome, events: Vec<WorkerEvent>) {
+    fn settle(&mut self, leases: Vec<Lease<P>>, outcome: JobOutcome, events: Vec<WorkerEvent>) {
         let count = leases.len();
         let settled = lease::settle(leases, outcome);
         self.steps.push(Box::pin(async move { Step::Settled(count, settled.await.map(|()| events)) }));

@@ -15,14 +15,12 @@ use unibus_proto::v1;
 
 use super::lease::{self, Lease};
 use super::{Job, JobOutcome, Worker, consumer_name};
-use crate::bus::{Position, invalid, room_id};
+use crate::bus::{invalid, room_id};
 use crate::e2e::{Opener, Refusal};
 use crate::raw::consumer::OpenFetch;
 use crate::raw::rooms_consumer::is_gone;
 use crate::transport::platform::timeout;
-use crate::{
-    Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Received, RoomKey, RoomsConsumer, TokioPlatform,
-};
+use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
 
 /// Longest wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
@@ -37,16 +35,16 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 const READABLE_MAX: usize = 4_096;
 
 /// State that the fetches and leases of one worker share.
-pub(super) struct Source {
-    pub(super) client: Client,
+pub(super) struct Source<P: Platform> {
+    pub(super) client: Client<P>,
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
     /// The room of a worker that has only one.
     room: Option<RoomKey>,
-    consumers: Consumers,
-    open_fetch: Arc<OpenFetch<TokioPlatform>>,
-    opener: Mutex<Opener>,
+    consumers: Consumers<P>,
+    open_fetch: Arc<OpenFetch<P>>,
+    opener: Mutex<Opener<P>>,
     /// Set once the device is ready to receive keys.
     expects_keys: OnceCell<()>,
     waits_out_outages: AtomicBool,
@@ -56,24 +54,27 @@ pub(super) struct Source {
     readable: parking_lot::Mutex<BTreeSet<Sequence>>,
 }
 
-enum Consumers {
-    OfRoom(Consumer),
-    OfFilter(Box<Mutex<RoomsConsumer>>),
+enum Consumers<P: Platform> {
+    OfRoom(Consumer<P>),
+    OfFilter(Box<Mutex<RoomsConsumer<P>>>),
 }
 
 /// The messages of one fetch, all of one room and not decrypted yet.
-pub(super) type Sealed = Vec<(Fetched, Lease)>;
+pub(super) type Sealed<P> = Vec<(Fetched, Lease<P>)>;
 
 /// A fetched message after decryption.
-pub(super) enum Delivery {
+pub(super) enum Delivery<P: Platform> {
     /// It is a job of this worker.
-    Job(Job, Lease),
+    Job(Job, Lease<P>),
     /// It cannot be decrypted and has gone back to the consumer. Its body is empty.
     Deferred(Received, Refusal),
 }
 
 /// Returns a message as a program may see it: decrypted, or with an empty body and the reason.
-pub(super) async fn open_message(opener: &mut Opener, message: Received) -> Result<(Received, Option<Refusal>), Error> {
+pub(super) async fn open_message<P: Platform>(
+    opener: &mut Opener<P>,
+    message: Received,
+) -> Result<(Received, Option<Refusal>), Error> {
     match opener.open(Item::Message(message)).await? {
         (Item::Message(message), None) => Ok((message, None)),
         (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
@@ -81,8 +82,8 @@ pub(super) async fn open_message(opener: &mut Opener, message: Received) -> Resu
     }
 }
 
-impl Source {
-    pub(super) fn new(worker: &Worker) -> Result<Arc<Self>, Error> {
+impl<P: Platform> Source<P> {
+    pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
         let client = worker.bus.client.clone();
         let name = consumer_name(&worker.name)?;
         let filter: SubjectFilter =
@@ -110,12 +111,12 @@ impl Source {
         }))
     }
 
-    pub(super) fn platform(&self) -> &TokioPlatform {
+    pub(super) fn platform(&self) -> &P {
         &self.client.core.platform
     }
 
     /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
-    pub(super) fn only_consumer(&self) -> Option<&Consumer> {
+    pub(super) fn only_consumer(&self) -> Option<&Consumer<P>> {
         match &self.consumers {
             Consumers::OfRoom(consumer) => Some(consumer),
             Consumers::OfFilter(_) => None,
@@ -158,7 +159,7 @@ impl Source {
 
     /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
-    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed, Error> {
+    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed<P>, Error> {
         let expect_keys = || async { self.opener.lock().await.expect(&self.filter).await };
         self.expects_keys.get_or_try_init(expect_keys).await?;
 
@@ -181,7 +182,7 @@ impl Source {
         self: Arc<Self>,
         count_max: u32,
         unreadable: Option<Error>,
-    ) -> Result<Sealed, Error> {
+    ) -> Result<Sealed<P>, Error> {
         let mut wait = Duration::ZERO;
         loop {
             let sealed = self.clone().fetch(count_max, wait).await?;
@@ -239,7 +240,7 @@ impl Source {
     /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
     ///
     /// Not cancel safe, unless the source is dropped as well.
-    pub(super) async fn open(self: Arc<Self>, sealed: Sealed) -> Result<Vec<Delivery>, Error> {
+    pub(super) async fn open(self: Arc<Self>, sealed: Sealed<P>) -> Result<Vec<Delivery<P>>, Error> {
         let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
         let opened = match self.decrypt(fetched).await {
             Ok(opened) => opened,

@@ -182,7 +182,7 @@ impl<P: Platform> Sealer<P> {
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
         let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
         tracing::warn!("{cut}");
-        self.client.core.cuts.emit(cut);
+        self.client.cuts().emit(cut);
     }
 
     /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this

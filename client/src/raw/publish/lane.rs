@@ -117,10 +117,14 @@ fn lock(routes: &Mutex<Routes>) -> MutexGuard<'_, Routes> {
 }
 
 impl<P: Platform> Core<P> {
+    pub(super) fn lanes(&self) -> Arc<Lanes> {
+        self.shared()
+    }
+
     /// The stream to a node, opened if there is none. An error comes with the sign-in that it used.
     pub(super) fn lane<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Lane, (u64, Error)>> {
         Box::pin(async move {
-            let slot = self.lanes.slot(&node.address);
+            let slot = self.lanes().slot(&node.address);
             let mut slot = slot.lock().await;
             let authorization = self.authorization(node).await.map_err(|error| (0, error))?;
             let usable = |lane: &&Lane| lane.is_usable() && lane.generation == authorization.generation;

@@ -22,7 +22,7 @@ impl<P: Platform> Client<P> {
         tokio::select! {
             biased;
             found = &mut lookup => return found,
-            Some(token) = self.core.held_token(), if self.core.lanes.is_empty() => {
+            Some(token) = self.core.held_token(), if self.core.lanes().is_empty() => {
                 let opening = open_ahead(self.core.clone(), room, token);
                 self.core.platform.spawn(Box::pin(async { opening.await.unwrap_or_default() }));
             }

@@ -41,7 +41,6 @@ use unibus_proto::v1;
 pub(crate) use feed::Feed;
 pub use id::MessageId;
 pub(crate) use id::{IDS_LEVEL, Outgoing};
-pub(crate) use lane::Lanes;
 pub use message::Message;
 pub use resume::ResumePoint;
 

@@ -93,7 +93,7 @@ impl<P: Platform> Client<P> {
         // An older node drops the request if the client has disconnected.
         if node.link.reports_progress()
             && node.link.round_trip() >= LONG_ROUND_TRIP
-            && let Some(lane) = core.lanes.open_to(&node.address)
+            && let Some(lane) = core.lanes().open_to(&node.address)
             && core.platform.now() < lane.renew_at
             && lane.submit(request, &mpsc::unbounded_channel().0).is_ok()
         {

@@ -7,6 +7,9 @@ use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Header, RosterEntry, RosterEvent};
 
+use crate::Error;
+use crate::error::refusal::Refusal;
+
 /// An element of a subscription.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "messages are the common case")]
@@ -68,4 +71,12 @@ pub struct RosterChange {
     pub entry: RosterEntry,
     /// The decoded event; `None` if it cannot be decoded.
     pub event: Option<RosterEvent>,
+}
+
+impl Error {
+    /// Creates the error for a message that cannot be read. The code is `FORBIDDEN` if this device lacks the key, and
+    /// `CORRUPT` if no device accepts the message.
+    pub fn unreadable(message: &Received, refusal: Refusal) -> Self {
+        Self::of_refusal(&message.subject, message.sequence, refusal)
+    }
 }

@@ -1,0 +1,210 @@
+//! The causes of errors that share a code. This is the only module that reads the text of an error.
+//!
+//! `Error` cannot gain a field without breaking programs that build one, and released nodes send nothing but a code and
+//! a text. So each cause has a fixed phrase, which its writer must keep.
+
+use std::path::Path;
+
+use unibus_proto::position::Sequence;
+
+use super::refusal::{Outlook, Refusal};
+use super::{Error, ErrorCode, Situation};
+
+/// A cause that the code of an error does not tell. Ask for it with [`Error::has`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// An upload has failed after it took bytes from a source that it cannot rewind.
+    SourceConsumed,
+    /// A reply refers to a message that a restore has lost.
+    MessageLost,
+    /// A node's answer contradicts a signature, a pin or the trust file.
+    NodeLies,
+    /// The cluster's policy allows no plaintext room.
+    PlaintextForbidden,
+    /// The user has not accepted the invitation that this device made.
+    InvitationPending,
+    /// Clients of version 0.1 could no longer use the room.
+    LocksOutOldClients,
+    /// The room has consumers, whose workers would take a request for a job.
+    RoomHasConsumers,
+}
+
+impl Reason {
+    fn phrase(self) -> &'static str {
+        match self {
+            Self::SourceConsumed => SOURCE_CONSUMED,
+            Self::MessageLost => MESSAGE_LOST,
+            Self::NodeLies => "a node lies",
+            Self::PlaintextForbidden => "policy forbids plaintext",
+            Self::InvitationPending => "has not accepted the invitation",
+            Self::LocksOutOldClients => "clients of version 0.1",
+            Self::RoomHasConsumers => "would receive the request and the reply",
+        }
+    }
+
+    /// Returns whether the message of an error gives this reason, also after context was added to it. Quoted text is
+    /// a user's input, and does not count.
+    pub fn is_in(self, message: &str) -> bool {
+        without_quotes(message).contains(self.phrase())
+    }
+}
+
+/// Removes the strings that `{:?}` has quoted. A quotation mark that is never closed begins no string.
+fn without_quotes(message: &str) -> String {
+    let mut kept = String::new();
+    let mut opened_at = None;
+    let mut characters = message.chars();
+    while let Some(character) = characters.next() {
+        match (character, opened_at) {
+            ('"', None) => opened_at = Some(kept.len()),
+            ('"', Some(length)) => {
+                kept.truncate(length);
+                opened_at = None;
+            }
+            ('\\', Some(_)) => kept.extend(characters.next()),
+            _ => kept.push(character),
+        }
+    }
+    kept
+}
+
+/// The beginning of a message about the key store, whose path follows.
+pub(crate) const KEY_STORE: &str = "keys of this device in ";
+
+pub(super) const REFUSALS: [Refusal; 11] = [
+    Refusal::NotEncrypted,
+    Refusal::KeyPending,
+    Refusal::Withheld,
+    Refusal::BadCert,
+    Refusal::GhostSender,
+    Refusal::Forked,
+    Refusal::Forged,
+    Refusal::Misbound,
+    Refusal::Replay,
+    Refusal::Rollback,
+    Refusal::Stale,
+];
+
+/// The end of the message of an upload that has failed after it took bytes from its source.
+const SOURCE_CONSUMED: &str = "; the source is consumed, so repeating the call with it would store a truncated file";
+
+/// The end of the message of a reply to a message that a restore has lost.
+const MESSAGE_LOST: &str = ", so that sequence may name another message now; nothing was published";
+
+/// Returns the end of the error message for an unreadable message.
+fn ending(refusal: Refusal) -> String {
+    format!("cannot be decrypted or verified: {refusal} [{}]", refusal.as_str())
+}
+
+/// Returns the error code for an unreadable message. A missing key is no damage.
+fn code_of(refusal: Refusal) -> ErrorCode {
+    match refusal.outlook() {
+        Outlook::Later | Outlook::Elsewhere => ErrorCode::Forbidden,
+        Outlook::Never => ErrorCode::Corrupt,
+    }
+}
+
+impl Error {
+    /// Returns whether the error has this cause.
+    pub fn has(&self, reason: Reason) -> bool {
+        reason.is_in(&self.message)
+    }
+
+    /// Returns the file of the key store that the error is about, with the operating system's error if there was one.
+    pub fn key_store_file(&self) -> Option<(&Path, Option<std::io::Error>)> {
+        let is_possible = self.situation == Situation::KeyStore || self.code == ErrorCode::Corrupt;
+        let (_, rest) = self.message.split_once(KEY_STORE).filter(|_| is_possible)?;
+        let (path, why) = rest.split_once(": ")?;
+        let number = why.rsplit_once("(os error ").and_then(|(_, number)| number.trim_end_matches(')').parse().ok());
+        Some((Path::new(path), number.map(std::io::Error::from_raw_os_error)))
+    }
+
+    /// Returns whether the nodes refuse the credentials of `user`. A revocation has the same code as a missing right.
+    pub(crate) fn refuses_credentials_of(&self, user: &str) -> bool {
+        let message = without_quotes(&self.message);
+        let is_revoked = message.contains("sign-in:") || message.contains(&format!("user {user} is revoked"));
+        self.code == ErrorCode::Unauthenticated
+            || matches!(self.code, ErrorCode::Forbidden | ErrorCode::DeviceNotFound) && is_revoked
+    }
+
+    pub(crate) fn of_refusal(subject: &str, sequence: Sequence, refusal: Refusal) -> Self {
+        let text = format!("the message with sequence number {sequence} in room {subject} {}", ending(refusal));
+        Self::new(code_of(refusal), text)
+    }
+
+    /// Returns the reason why a message cannot be read, if the error is about one such message. A subscription
+    /// continues after this kind of error.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), unibus_client::Error> {
+    /// while let Some(message) = messages.next().await {
+    ///     match message {
+    ///         Err(error) if error.refusal().is_some() => eprintln!("skipped: {error}"),
+    ///         message => println!("{:?}", message?.body),
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn refusal(&self) -> Option<Refusal> {
+        let message = without_quotes(&self.message);
+        REFUSALS.into_iter().find(|&refusal| self.code == code_of(refusal) && message.contains(&ending(refusal)))
+    }
+
+    /// Creates the error for a reply to a message at or behind the cut of a restore.
+    pub(crate) fn of_lost_message(sequence: Sequence, cut: Sequence) -> Self {
+        let message = format!(
+            "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
+             {cut} on{MESSAGE_LOST}"
+        );
+        Self::new(ErrorCode::OutOfRange, message)
+    }
+
+    /// Adds that the call has taken bytes from a source that it cannot rewind.
+    pub(crate) fn after_consuming_source(self) -> Self {
+        Self { message: self.message + SOURCE_CONSUMED, ..self }
+    }
+
+    /// The sequence at which a room continues, if this error of a subscription says that a restore of the cluster has
+    /// lost entries that were delivered. The subscription goes on after such an error.
+    pub fn cut(&self) -> Option<Sequence> {
+        self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
+    }
+
+    /// The room of a [cut](Self::cut): its subject, or its id if the subscription has delivered none of its entries.
+    pub fn cut_room(&self) -> Option<&str> {
+        self.cut()?;
+        Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
+    }
+
+    /// True if this is the news of a cut in a room that still exists. Every room keeps its creation, at sequence 0.
+    pub(crate) fn is_cut_of_kept_room(&self) -> bool {
+        self.cut().is_some_and(|cut| cut.0 > 0)
+    }
+
+    /// The error for which [`cut`](Self::cut) returns `sequence`. Its message begins with `room NAME: `.
+    pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
+        Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_survives_added_context() {
+        let error = Error::lost("no answer").after_consuming_source().after_retries(std::time::Duration::from_secs(1));
+        assert!(error.has(Reason::SourceConsumed) && !error.is_transient(), "{error}");
+    }
+
+    #[test]
+    fn quoted_input_gives_no_reason() {
+        for input in ["a node lies", "\"a node lies\"", "\\\" a node lies"] {
+            assert!(!Reason::NodeLies.is_in(&format!("file {input:?}: damaged")), "{input}");
+            assert!(Reason::NodeLies.is_in(&format!("file {input:?}: a node lies")), "{input}");
+        }
+        assert!(Reason::NodeLies.is_in("a 3.5\" disk: a node lies"));
+    }
+}
