@@ -320,6 +320,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: VoteRequest<TypeConfig<E>>,
         _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
+        self.peers.elections.check_candidate(rpc.last_log_id).map_err(unreachable)?;
         self.peers.note_vote(self.peer, &rpc);
         let response = self.call(Request::Vote(message::encode_vote_request(&rpc))).await?;
         message::decode_vote_response(response).map_err(unreachable)

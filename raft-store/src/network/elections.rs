@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::env::{Env, Instant, InstantOf, now, sleep};
+use crate::types::LogId;
 
 /// Number of elections that are remembered.
 const REMEMBERED: usize = 16;
@@ -20,11 +21,29 @@ pub(crate) struct Elections<E: Env> {
     held_until: Mutex<InstantOf<E>>,
     /// Term and start of the last elections, oldest first.
     recent: Mutex<VecDeque<(u64, InstantOf<E>)>>,
+    announced: Mutex<Option<LogId>>,
 }
 
 impl<E: Env> Elections<E> {
     pub(super) fn new() -> Self {
-        Self { held_until: Mutex::new(now::<E>()), recent: Mutex::default() }
+        Self { held_until: Mutex::new(now::<E>()), recent: Mutex::default(), announced: Mutex::default() }
+    }
+
+    /// Notes the last committed entry that a leader has announced.
+    pub(super) fn note_announced(&self, committed: Option<LogId>) {
+        let mut announced = self.announced.lock();
+        *announced = (*announced).max(committed);
+    }
+
+    /// The last entry that leaders have announced as committed since this node started. It may not have arrived yet.
+    pub fn announced(&self) -> Option<LogId> {
+        *self.announced.lock()
+    }
+
+    /// Refuses a candidate whose log ends before an announced entry. Only the vote of a node that was started from an old
+    /// copy could elect it, and openraft would then take its new entries for the committed ones.
+    pub(super) fn check_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
+        if last < self.announced() { Err("the candidate lacks a committed entry") } else { Ok(()) }
     }
 
     /// Holds pre-votes back for at least `time`.

@@ -113,6 +113,7 @@ impl<E: Env> Gate<E> {
 
         if !self.peers.is_superseded(&append.vote) {
             self.peers.elections.hold(transport.timing.election_max + allowance);
+            self.peers.elections.note_announced(append.leader_commit);
         }
         if !append.entries.is_empty() {
             self.peers.progress.note_received();
@@ -286,6 +287,9 @@ async fn handle<E: Env>(
         Request::Vote(vote) => {
             let own = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
             let request = decode_vote_request::<E>(&vote, own).map_err(malformed)?;
+            if let Err(why) = group.peers.elections.check_candidate(request.last_log_id) {
+                return Ok(error_of(why));
+            }
             let answer = raft.vote(request.clone()).await;
             if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
                 group.peers.note_vote(gate.peer, &request);
