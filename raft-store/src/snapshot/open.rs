@@ -13,9 +13,9 @@ use crate::file_hash::open_whole;
 use crate::repair::Repair;
 use crate::segment::{FileOwner, SegmentEntry, Segments, segment_path, segments_dir};
 
-/// Attempts to fetch a state from another node. A fetched state is useless if that node drops one of its
-/// segments before the segment was fetched too; the next state is newer.
-const FETCHES_MAX: u32 = 5;
+/// Number of fetched states in a row that may lack the same file. A state is useless if the other nodes drop one of its
+/// segments before that was fetched too. Then the next state lacks another file or none, so such attempts have no limit.
+const FETCHES_MAX: usize = 5;
 
 /// The base from which a group starts.
 pub struct Base<E: Env> {
@@ -50,8 +50,15 @@ impl<E: Env> Snapshots<E> {
         Box::pin(stage::resume(env, &dir, &segments_dir, owner)).await?;
         let opening = Opening { env, owner, dir: &dir, segments_dir: &segments_dir, tail: tail_bytes_max, repair };
         let mut based = Box::pin(opening.base(purged, tree)).await;
-        for round in 0..FETCHES_MAX {
+        let mut lacking = Vec::new();
+        for round in 0.. {
             let (Err(StoreError::Damaged(damage)), Some(repair)) = (&based, repair) else { break };
+            lacking.retain(|path| *path == damage.path);
+            lacking.push(damage.path.clone());
+            if lacking.len() > FETCHES_MAX {
+                break;
+            }
+
             if round > 0 {
                 repair.early(repair.wait(round, "a segment of the state that was fetched")).await;
             }
