@@ -35,8 +35,7 @@ pub use subscribe::{Messages, Subscribe};
 use crate::e2e::{KeyStore, Sealer, Seals, Trust};
 use crate::state::RoomState;
 use crate::{
-    Client, ClientConfig, CreatedRoom, Credentials, Error, ErrorCode, Platform, PublisherBuilder, RoomPublisher,
-    TokioPlatform,
+    Client, ClientConfig, CreatedRoom, Error, ErrorCode, Platform, PublisherBuilder, RoomPublisher, TokioPlatform,
 };
 
 /// A signed-in device of a user. Clones share the connections.
@@ -95,20 +94,6 @@ where
 }
 
 impl Unibus {
-    /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour() -> Result<(), Box<dyn std::error::Error>> {
-    /// let bus = unibus_client::Unibus::connect("dev").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn connect(profile: &str) -> Result<Self, Error> {
-        Self::from_credentials(&Credentials::from_profile(profile)?).await
-    }
-
     /// Signs in with an identity at one of the nodes (host:port), which must be certified by the authority in `ca`.
     ///
     /// Cancel safe.

@@ -183,6 +183,20 @@ impl Credentials {
 }
 
 impl Unibus {
+    /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour() -> Result<(), Box<dyn std::error::Error>> {
+    /// let bus = unibus_client::Unibus::connect("dev").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn connect(profile: &str) -> Result<Self, Error> {
+        Self::from_credentials(&Credentials::from_profile(profile)?).await
+    }
+
     /// Signs in with the credentials in the environment, or else with the default profile. [`Credentials`] lists the
     /// variables and their order.
     ///

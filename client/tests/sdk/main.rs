@@ -4,6 +4,7 @@
 mod calls;
 mod credentials;
 mod fake;
+mod layers;
 mod publish;
 mod request;
 mod subscribe;
