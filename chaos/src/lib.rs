@@ -20,3 +20,5 @@ pub mod real;
 pub mod run;
 pub mod scenarios;
 pub mod sim;
+
+pub use clients::backups;

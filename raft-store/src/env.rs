@@ -51,6 +51,10 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn clock(&self) -> &Self::Clock;
     /// The random source.
     fn rng(&self) -> &Self::Rng;
+    /// The internal limits of the state machine. Only simulations change them.
+    fn limits(&self) -> unibus_machine::Limits {
+        unibus_machine::Limits::default()
+    }
 }
 
 /// The monotonic instant of an environment.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::mpsc;
-use unibus_machine::{Event, Machine, Rewrite};
+use unibus_machine::{Event, Limits, Machine, Rewrite};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{self, proposal::Command};
 
@@ -92,6 +92,7 @@ pub struct Replica<E: Env> {
     log_bytes: AtomicU64,
     snapshot_due: Watched<E, u64>,
     config: ReplicaConfig,
+    limits: Limits,
     pub(crate) checkpoints: Checkpoints<E>,
     sealed: Mutex<Option<checkpoint::Sealed>>,
     /// The index of the newest checkpoint.
@@ -178,7 +179,7 @@ impl<E: Env> Replica<E> {
         drop(current);
         Ok(Self {
             owner,
-            state: RwLock::new(State::restore(owner, config.segment_bytes, meta, tables)),
+            state: RwLock::new(State::restore(owner, config.segment_bytes, env.limits(), meta, tables)),
             segments: base.segments,
             snapshots: base.snapshots,
             applied: Watched::new(index),
@@ -186,6 +187,7 @@ impl<E: Env> Replica<E> {
             log_bytes: AtomicU64::new(0),
             snapshot_due: Watched::new(0),
             config,
+            limits: env.limits(),
             checkpoints,
             sealed: Mutex::new(None),
             checkpointed: Watched::new(index),
@@ -374,7 +376,7 @@ impl<E: Env> Replica<E> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         *self.sealed() = None;
         let tables = checkpoint::tables(&self.checkpoints, &current, &self.config, &self.damage);
-        *self.write() = State::restore(self.owner, self.config.segment_bytes, meta, tables);
+        *self.write() = State::restore(self.owner, self.config.segment_bytes, self.limits, meta, tables);
         drop(current);
         self.checkpointed.update(|checkpointed| *checkpointed = index);
         self.applied.update(|applied| *applied = index);

@@ -50,7 +50,7 @@ impl Run {
 }
 
 /// Fetches the files that are missing from a new backup.
-pub(crate) async fn fetch<P: Platform>(
+pub async fn fetch<P: Platform>(
     client: &Client<P>,
     files: &mut BTreeMap<FileSum, Bytes>,
 ) -> Result<BackupRecord, Error> {

@@ -17,10 +17,11 @@ thread_local! {
 }
 
 /// While this lives, the keys that are made on its thread follow from a seed.
-pub(crate) struct SeededEntropy(());
+pub struct SeededEntropy(());
 
 impl SeededEntropy {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// Begins to draw from a seed.
+    pub fn new(seed: u64) -> Self {
         draw_from(Some(Random::stream(seed, "entropy", 0)));
         Self(())
     }

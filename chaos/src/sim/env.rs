@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use unibus_machine::Limits;
 use unibus_raft_store::env::{Env, Rng};
 use unibus_raft_store::tree::LogTrees;
 
@@ -20,12 +21,19 @@ pub struct SimEnv {
     disk: SimDisk,
     clock: SimClock,
     rng: SimRng,
+    limits: Limits,
 }
 
 impl SimEnv {
     /// The environment of these parts.
     pub fn new(net: SimNet, disk: SimDisk, clock: SimClock, rng: SimRng) -> Self {
-        Self { net, disk, clock, rng }
+        Self { net, disk, clock, rng, limits: Limits::default() }
+    }
+
+    /// Replaces the internal limits of the state machine.
+    #[must_use]
+    pub fn with_limits(self, limits: Limits) -> Self {
+        Self { limits, ..self }
     }
 }
 
@@ -55,6 +63,10 @@ impl Env for SimEnv {
 
     fn rng(&self) -> &SimRng {
         &self.rng
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
     }
 }
 

@@ -1,7 +1,7 @@
 //! gRPC without sockets: [`SimPlatform`] gives the real SDK channels that lead, through the simulated
 //! network, into the routes of a node. The call runs as a task of the node, so it dies with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -43,11 +43,19 @@ struct Listener {
 
 /// The listeners, by address.
 #[derive(Clone, Default)]
-pub struct Listeners(Arc<Mutex<BTreeMap<String, Listener>>>);
+pub struct Listeners {
+    by_address: Arc<Mutex<BTreeMap<String, Listener>>>,
+    called: Arc<Mutex<BTreeSet<String>>>,
+}
 
 impl Listeners {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Listener>> {
-        self.0.lock()
+        self.by_address.lock()
+    }
+
+    /// The names of the RPCs that clients have sent to a node.
+    pub fn called(&self) -> BTreeSet<String> {
+        self.called.lock().clone()
     }
 
     /// Starts listening for a node, whose calls run in `domain`.
@@ -161,6 +169,7 @@ impl SimChannel {
         let (up, body) = pipe(hub, here, there);
         let (down, mut answer) = pipe(hub, there, here);
         let (mut head, sent) = request.into_parts();
+        self.platform.listeners.called.lock().extend(head.uri.path().rsplit('/').next().map(String::from));
         if self.platform.local {
             head.extensions.insert(LocalCaller);
         }

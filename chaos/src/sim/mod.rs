@@ -2,7 +2,7 @@
 
 pub mod clock;
 pub mod disk;
-pub(crate) mod entropy;
+pub mod entropy;
 pub mod env;
 pub mod executor;
 pub mod filesystem;

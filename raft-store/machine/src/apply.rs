@@ -17,6 +17,7 @@ use crate::event::{Applied, Entry};
 use crate::expiry;
 use crate::fields::invalid;
 use crate::invariants;
+use crate::limits::Limits;
 use crate::meta::cluster;
 use crate::meta::device;
 use crate::meta::directory;
@@ -42,17 +43,23 @@ pub struct Machine<R> {
     pub(crate) cluster: ClusterId,
     pub(crate) rows: R,
     pub(crate) segment_bytes_max: u64,
+    pub(crate) limits: Limits,
 }
 
 impl<R: Rows> Machine<R> {
     /// Creates the machine of a group. All its state is in the rows.
     pub fn new(group: GroupId, cluster: ClusterId, rows: R) -> Self {
-        Self { group, cluster, rows, segment_bytes_max: SEGMENT_BYTES }
+        Self { group, cluster, rows, segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
     }
 
     /// Sets the size at which segments are cut. All replicas of a cluster must use the same one.
     pub fn with_segment_bytes(self, segment_bytes_max: u64) -> Self {
         Self { segment_bytes_max, ..self }
+    }
+
+    /// Replaces the internal limits.
+    pub fn with_limits(self, limits: Limits) -> Self {
+        Self { limits, ..self }
     }
 
     /// Applies the next entry of the group's log. A refused command changes nothing but log time, and removes the

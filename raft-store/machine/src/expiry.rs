@@ -15,10 +15,6 @@ use crate::room::retention;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-/// Rows that one tick processes, so that it cannot hold up the group; the next deadline stays due until all
-/// are done.
-const TICK_ROWS_MAX: usize = 1_000;
-
 const KINDS: [u8; 4] = [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
 
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
@@ -27,7 +23,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
     for kind in KINDS {
         let (from, _) = range_of_kind(kind);
         let to = [&[kind], &step.aged_ms().saturating_add(1).to_be_bytes()[..]].concat();
-        for (key, _) in step.rows.scan(&from, &to, TICK_ROWS_MAX) {
+        for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
             step.rows.delete(&key);
             match Key::parse(&key) {
                 Some(Key::RequestExpiry(_, id)) => request::forget(step, id),

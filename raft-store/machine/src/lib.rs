@@ -66,6 +66,7 @@ mod event;
 mod expiry;
 mod fields;
 mod invariants;
+mod limits;
 mod meta;
 pub mod mutants;
 mod publish;
@@ -82,6 +83,7 @@ pub use backlog::is_search;
 pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
+pub use limits::Limits;
 pub use meta::cluster::{FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::cluster::{
     INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, SIGNED_ROOMS_LEVEL, SKIPPED_JOBS_LEVEL, STATE_LEVEL,

@@ -76,6 +76,9 @@ pub const WORK_NOT_INDEXED: &str = "work-not-indexed";
 /// Drops dead letters that are to be tried again.
 pub const REVIVED_DROPPED: &str = "revived-dropped";
 
+/// Lets a work queue delete the jobs that a mere reader's consumer has skipped.
+pub const READER_DELETES_JOBS: &str = "reader-deletes-jobs";
+
 /// Answers an erase, and leaves the message as it was.
 pub const ERASE_IGNORED: &str = "erase-ignored";
 

@@ -7,6 +7,7 @@ use unibus_proto::row::GroupRow;
 use crate::apply::Machine;
 use crate::event::{Applied, Event};
 use crate::key::Key;
+use crate::limits::Limits;
 use crate::meta::cluster::{KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::rows::{self, Rows};
 
@@ -19,6 +20,7 @@ pub(crate) struct Step<'a, R> {
     pub(crate) id: GroupId,
     pub(crate) cluster: ClusterId,
     pub(crate) segment_bytes_max: u64,
+    pub(crate) limits: Limits,
     /// Written back once, at the end.
     pub(crate) group: GroupRow,
     pub(crate) events: Vec<Event>,
@@ -39,6 +41,7 @@ impl<'a, R: Rows> Step<'a, R> {
             id: machine.group,
             cluster: machine.cluster,
             segment_bytes_max: machine.segment_bytes_max,
+            limits: machine.limits,
             group,
             events: Vec::new(),
             before,

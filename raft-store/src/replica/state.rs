@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use unibus_machine::{Event, Machine};
+use unibus_machine::{Event, Limits, Machine};
 use unibus_proto::id::GroupId;
 use unibus_proto::log;
 
@@ -28,10 +28,17 @@ pub(super) struct State {
 
 impl State {
     /// Restores the state from a tree or a snapshot.
-    pub(super) fn restore(owner: FileOwner, segment_bytes: u64, meta: SnapshotMeta, mut tables: Tables) -> Self {
+    pub(super) fn restore(
+        owner: FileOwner,
+        segment_bytes: u64,
+        limits: Limits,
+        meta: SnapshotMeta,
+        mut tables: Tables,
+    ) -> Self {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let hash = (index, tables.state_hash());
-        let machine = Machine::new(owner.group, owner.cluster, tables).with_segment_bytes(segment_bytes);
+        let machine =
+            Machine::new(owner.group, owner.cluster, tables).with_segment_bytes(segment_bytes).with_limits(limits);
         Self { machine, last_applied: meta.last_log_id, membership: meta.last_membership, hash, hashes: [hash].into() }
     }
 

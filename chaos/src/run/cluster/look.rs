@@ -88,6 +88,12 @@ impl Cluster {
         nodes.any(|node| node.store().groups().any(|group| group.view(|machine| machine.group_row().time_in_doubt)))
     }
 
+    /// Checks the invariants of the rows of every replica.
+    pub fn check_rows(&self) -> Result<(), String> {
+        let mut nodes = self.ids().into_iter().filter_map(|id| self.node(id));
+        nodes.try_for_each(|node| node.store().groups().try_for_each(|group| group.view(|machine| machine.check())))
+    }
+
     /// Waits until every node runs and is ready. After `patience` the error says what is missing.
     pub async fn wait_ready(&self, patience: Duration) -> Result<(), String> {
         let mut waited = Duration::ZERO;

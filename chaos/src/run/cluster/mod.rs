@@ -8,6 +8,7 @@ use ed25519_dalek::SigningKey;
 use parking_lot::{Mutex, MutexGuard};
 use unibus_broker::node::{Node, NodeConfig};
 use unibus_broker::setup::plan::{Plan as Planned, PlanNode};
+use unibus_machine::Limits;
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::wal::WalConfig;
@@ -95,6 +96,7 @@ struct Inner {
     seed: u64,
     planned: Planned,
     store: StoreConfig,
+    limits: Limits,
     sync_nanos: (u64, u64),
     state: Mutex<State>,
 }
@@ -102,6 +104,11 @@ struct Inner {
 impl Cluster {
     /// Makes the cluster of a plan. No node runs yet.
     pub fn new(plan: &Plan) -> Self {
+        Self::with_limits(plan, Limits::default())
+    }
+
+    /// Like [`new`](Self::new), with other internal limits.
+    pub fn with_limits(plan: &Plan, limits: Limits) -> Self {
         let mut random = Random::stream(plan.seed, "keys", 0);
         let mut draw = || {
             let mut bytes = [0; 32];
@@ -129,6 +136,7 @@ impl Cluster {
             seed: plan.seed,
             planned,
             store: store_config(plan),
+            limits,
             sync_nanos: plan.sync_nanos,
             state: Mutex::new(state),
         };
@@ -239,7 +247,7 @@ impl Cluster {
             slot.running = Some(Running { domain, node: None });
             let rng = SimRng::stream(*seed, &label, 0);
             let env = SimEnv::new(SimNet::new(hub.clone(), id), slot.disk.clone(), slot.clock.clone(), rng);
-            (env, slot.key.clone(), domain, slot.life, slot.joins.clone())
+            (env.with_limits(self.inner.limits), slot.key.clone(), domain, slot.life, slot.joins.clone())
         };
         hub.start(Endpoint::node(id));
         handle.note(&format!("n{id} starts (life {life})"));

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use unibus_broker::cluster::restore::{self, Place};
 use unibus_broker::setup::plan::Plan as Planned;
@@ -41,12 +42,18 @@ impl Cluster {
             seed: *seed,
             planned: Planned { nodes, ..planned.clone() },
             store: store.clone(),
+            limits: self.inner.limits,
             sync_nanos: *sync_nanos,
             state: Mutex::new(state),
         };
         let cluster = Self { inner: Arc::new(inner) };
-        cluster.fill(saved).await?;
+        cluster.fill_boxed(saved).await?;
         Ok(cluster)
+    }
+
+    /// The box keeps the store's code in this library, as in [`crate::sim::node`].
+    fn fill_boxed<'a>(&'a self, saved: &'a Saved) -> LocalBoxFuture<'a, Result<(), String>> {
+        Box::pin(self.fill(saved))
     }
 
     async fn fill(&self, saved: &Saved) -> Result<(), String> {

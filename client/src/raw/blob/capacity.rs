@@ -13,6 +13,9 @@ const PROTECTION_BYTES: u64 = 2 << 10;
 
 /// Returns whether a room keeps all parts of a file of `size` bytes, together with the message that names it.
 pub(super) fn fits(policy: RoomPolicy, name: &str, size: u64) -> bool {
+    if unibus_machine::mutants::is("upload-refused-late") {
+        return true;
+    }
     let limits = policy.retention.unwrap_or_default();
     let entries = size.div_ceil(FILE_PART_BYTES as u64).max(1) + 1;
     let protection = if policy.encrypt || policy.sign { PROTECTION_BYTES } else { 0 };

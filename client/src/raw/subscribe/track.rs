@@ -72,7 +72,9 @@ impl Track {
     /// Gives a room a tentative start.
     pub fn start_if_kept(&mut self, room: RoomId, sequence: Sequence) {
         self.next.insert(room, sequence.0);
-        self.tentative.insert(room);
+        if !unibus_machine::mutants::is("last-ignores-retention") {
+            self.tentative.insert(room);
+        }
     }
 
     pub fn has_tentative_starts(&self) -> bool {

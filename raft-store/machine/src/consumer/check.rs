@@ -18,7 +18,8 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let mut indexed = 0;
     for (id, row) in in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
         indexed += u64::from(row.due_ms != 0);
-        let checked = one(rows, &id, &Cursor::of(row, machine.log_time()));
+        let cursor = Cursor { waiting_max: machine.limits.waiting, ..Cursor::of(row, machine.log_time()) };
+        let checked = one(rows, &id, &cursor);
         set_aside += checked.map_err(|why| format!("consumer {} of {}: {why}", id.name, id.user))?;
     }
     each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {

@@ -32,6 +32,8 @@ pub(super) struct Cursor {
     pub(super) has_shelves: bool,
     /// The first entry that may not be handed out as a new one, although the room has it.
     pub(super) new_end: u64,
+    /// Places for entries that wait for another delivery.
+    pub(super) waiting_max: u32,
 }
 
 impl Cursor {
@@ -45,12 +47,13 @@ impl Cursor {
             fetch_id: 0,
             has_shelves: false,
             new_end: u64::MAX,
+            waiting_max: WAITING_MAX,
         }
     }
 
     /// The cursor for a command, under the rules of the shard's feature level.
     pub(super) fn in_shard<R: Rows>(row: ConsumerRow, step: &Step<'_, R>) -> Self {
-        Self { has_shelves: step.knows_work_queues(), ..Self::of(row, step.now()) }
+        Self { has_shelves: step.knows_work_queues(), waiting_max: step.limits.waiting, ..Self::of(row, step.now()) }
     }
 
     pub(super) fn into_row(mut self) -> ConsumerRow {
@@ -113,7 +116,7 @@ impl Cursor {
 
     /// True if few enough entries wait for another delivery.
     fn takes_new(&self) -> bool {
-        self.unacked.waiting_places() < WAITING_MAX && self.unacked.waiting() < QUEUED_MAX
+        self.unacked.waiting_places() < self.waiting_max && self.unacked.waiting() < QUEUED_MAX
     }
 
     /// True if this fetch hands out new entries first. If entries that fail again and again always went
@@ -245,7 +248,7 @@ impl Cursor {
         }
         let mut taken = in_order::unfinished(self.unacked.runs());
         let mut count = 0;
-        let mut may_wait = WAITING_MAX - self.unacked.waiting_places();
+        let mut may_wait = self.waiting_max - self.unacked.waiting_places();
         let due_ms = if self.has_shelves { QUEUED_DUE_MS } else { self.now };
         for sequence in (self.row.next_sequence..).take(there as usize) {
             let Some(key) = in_order::key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else { break };

@@ -7,7 +7,6 @@
 
 use std::ops::Range;
 
-use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::row::{ConsumerRow, DeadRow, FailureRow, RoomRow, ShelfRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
@@ -134,7 +133,7 @@ pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cur
         cursor.row.failures.push(failure);
     }
 
-    let space = WAITING_MAX.saturating_sub(cursor.unacked.waiting_places()) as usize;
+    let space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_places()) as usize;
     for (sequence, revived) in Shelf::Revived.take(rows, (id, &mut cursor.row.revived), ALL, space) {
         let run = UnackedRun { first_sequence: sequence, count: 1, key: revived.key, ..UnackedRun::default() };
         if !mutants::is(mutants::REVIVED_DROPPED) {

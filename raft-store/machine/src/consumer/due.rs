@@ -34,7 +34,8 @@ pub(super) fn update<R: Rows>(
         return;
     }
     let now = step.now().max(1);
-    let due_ms = match Cursor::of(row.clone(), now).ready_ms(room) {
+    let cursor = Cursor { now, ..Cursor::in_shard(row.clone(), step) };
+    let due_ms = match cursor.ready_ms(room) {
         u64::MAX => 0,
         ready_ms if ready_ms <= now && (1..=now).contains(&row.due_ms) && !has_had_its_turn => row.due_ms,
         ready_ms => ready_ms.max(now),

@@ -190,7 +190,8 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     if let Some(first) = first_skipped {
         // A move backwards takes a skip back.
         row.skipped_to = row.skipped_to.min(next_sequence);
-        let skipped = if put.keeps_skipped { first..next_sequence } else { 0..0 };
+        let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
+        let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
     }
     row.settings = Some(settings);

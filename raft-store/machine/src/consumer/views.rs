@@ -199,7 +199,8 @@ impl<R: Rows> Machine<R> {
         if !row.paused && row.unacked.iter().any(|run| run.waits && run.key != 0 && run.first_sequence < room.floor) {
             return Some(0);
         }
-        let due_ms = Cursor { fetch_id, ..Cursor::of(row, self.log_time()) }.ready_ms(&room);
+        let due_ms =
+            Cursor { fetch_id, waiting_max: self.limits.waiting, ..Cursor::of(row, self.log_time()) }.ready_ms(&room);
         Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 }

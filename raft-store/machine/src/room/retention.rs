@@ -32,8 +32,6 @@ use crate::step::Step;
 
 /// Spans, and rows of removed rooms, that one log entry deletes at most; the rest is due at once, in the next tick.
 const SPANS_DROPPED_MAX: usize = 1_000;
-/// Rooms that one tick checks.
-const ROOMS_MAX: usize = 1_000;
 /// Spans per bound of a policy, which sets the precision of retention by age.
 const SPANS_PER_BOUND: u64 = 16;
 /// Size at which a span is closed under any policy, so that a later policy finds spans that are fine enough.
@@ -304,10 +302,10 @@ pub(crate) fn remind_of_work<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomI
 
 /// Checks the rooms that are due.
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
-    let mut work = Work::default();
+    let mut work = Work { left: step.limits.tick_rows, ..Work::default() };
     let (from, _) = range_of_kind(ordinal::RETENTION_DUE);
     let to = [&[ordinal::RETENTION_DUE], &step.aged_ms().saturating_add(1).to_be_bytes()[..]].concat();
-    for (key, _) in step.rows.scan(&from, &to, ROOMS_MAX) {
+    for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
         if work.left == 0 {
             break;
         }

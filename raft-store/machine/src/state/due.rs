@@ -24,8 +24,6 @@ const AGREED_CLOCK: u8 = 1;
 const HISTORY: u8 = 128;
 const WRITER: u8 = 129;
 const SCHEDULE: u8 = StateKind::Schedule as u8;
-/// Rows that a tick handles on each clock, so that it cannot hold up the group.
-const TICK_ROWS_MAX: usize = 1_000;
 
 /// The deadline of an entry.
 pub(super) fn of_entry(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
@@ -45,18 +43,19 @@ pub(super) fn of_writer(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
 }
 
 /// The keys of the deadlines that have come on a clock, as many as one tick handles.
-fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64) -> Vec<Bytes> {
+fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let from = [ordinal::STATE_DUE, clock];
     let to = [&from[..], &now_ms.saturating_add(1).to_be_bytes()].concat();
-    rows.scan(&from, &to, TICK_ROWS_MAX).into_iter().map(|(key, _)| key).collect()
+    rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
+    let rows_max = step.limits.tick_rows;
     for (clock, now_ms) in [(LOG_CLOCK, tick.log_ms.min(step.now())), (AGREED_CLOCK, tick.agreed_ms)] {
         let mut handled = 0;
         let mut bytes = 0;
-        for key in due(step.rows, clock, now_ms) {
-            if handled >= TICK_ROWS_MAX || bytes >= ENTRY_BYTES_TARGET as u64 {
+        for key in due(step.rows, clock, now_ms, rows_max) {
+            if handled >= rows_max || bytes >= ENTRY_BYTES_TARGET as u64 {
                 break;
             }
             let Some(Key::StateDue(_, _, room, kind, name)) = Key::parse(&key) else { continue };
@@ -64,7 +63,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
 
             let mut state = RoomState::load(step.rows, room);
             match kind {
-                HISTORY => handled += history::trim(step, &mut state, TICK_ROWS_MAX - handled),
+                HISTORY => handled += history::trim(step, &mut state, rows_max - handled),
                 WRITER => writers::review(step, &mut state, name),
                 _ => {
                     let entry: StateEntry =
@@ -115,7 +114,8 @@ impl<R: Rows> Machine<R> {
             }
             _ => None,
         };
-        let keys = due(&self.rows, LOG_CLOCK, log_ms).into_iter().chain(due(&self.rows, AGREED_CLOCK, agreed_ms));
+        let due = |clock, now_ms| due(&self.rows, clock, now_ms, self.limits.tick_rows);
+        let keys = due(LOG_CLOCK, log_ms).into_iter().chain(due(AGREED_CLOCK, agreed_ms));
         keys.filter_map(author).collect()
     }
 }

@@ -1,0 +1,125 @@
+//! `unibus-walk`: random sequences of what users do, on a simulated cluster, against a model of what they expect.
+//!
+//! `draw` makes a `route` from a seed, and `walk` takes its `steps`. These act on a `world`: the cluster (`site`), the
+//! users' programs and the `model`. `verdict` has the rules and the known faults.
+
+mod coverage;
+mod draw;
+mod model;
+mod route;
+mod site;
+mod steps;
+mod sweep;
+mod verdict;
+mod walk;
+mod world;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use crate::route::Route;
+use crate::verdict::KnownFault;
+
+/// Lets simulated users call the Rust SDK at random, and checks what they expect.
+///
+/// Exit code 0: passed, 1: an expectation is broken, 2: wrong arguments.
+#[derive(Parser)]
+#[command(version)]
+struct Arguments {
+    /// Walks this seed only, and prints its steps.
+    #[arg(long, group = "one")]
+    seed: Option<u64>,
+    /// Walks the route in this file.
+    #[arg(long, group = "one", value_name = "FILE")]
+    route: Option<PathBuf>,
+    /// Searches for the fewest steps that break the same rule, and writes them to this file, for `--route`.
+    #[arg(long, requires = "one", value_name = "FILE")]
+    shrink: Option<PathBuf>,
+    /// Shrinks towards this known fault instead of a broken rule.
+    #[arg(long, requires = "shrink", value_name = "FAULT")]
+    known: Option<KnownFault>,
+    /// Prints the report as JSON.
+    #[arg(long, requires = "one")]
+    json: bool,
+    /// Number of seeds to walk.
+    #[arg(long, default_value_t = 100, conflicts_with = "one")]
+    seeds: u64,
+    /// First seed.
+    #[arg(long, default_value_t = 0, conflicts_with = "one")]
+    first_seed: u64,
+    /// Number of walks at a time.
+    #[arg(long, default_value_t = 2)]
+    jobs: usize,
+    /// Plants a bug, and stops at the first walk that catches it. Needs the Cargo feature `mutants`.
+    #[arg(long, value_parser = ["upload-refused-late", "reader-deletes-jobs", "last-ignores-retention"])]
+    mutant: Option<String>,
+}
+
+fn main() -> ExitCode {
+    match run(&Arguments::parse()) {
+        Ok(has_passed) => ExitCode::from(u8::from(!has_passed)),
+        Err(why) => {
+            eprintln!("{why}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn run(arguments: &Arguments) -> Result<bool, String> {
+    let mutant = arguments.mutant.as_deref();
+    mutant.map_or(Ok(()), plant)?;
+    let mut route = match (arguments.seed, &arguments.route) {
+        (Some(seed), _) => draw::route(seed),
+        (None, Some(path)) => read(path).map_err(|why| format!("read the route {}: {why}", path.display()))?,
+        (None, None) => {
+            let seeds = arguments.first_seed..arguments.first_seed.saturating_add(arguments.seeds);
+            return Ok(sweep::run(seeds, arguments.jobs, mutant));
+        }
+    };
+    if let Some(path) = &arguments.shrink {
+        route = shrink(route, arguments.known)?;
+        std::fs::write(path, route.to_string()).map_err(|why| format!("write {}: {why}", path.display()))?;
+    }
+
+    let report = walk::run(&route);
+    if arguments.json {
+        println!("{}", serde_json::json!(report));
+    } else {
+        println!("{:?}\n{}", route.setting, report.log.join("\n"));
+        report.known_faults.iter().for_each(|fault| println!("known fault {fault:?}"));
+        match &report.broken {
+            Some(broken) => println!("breaks {:?}: {}", broken.rule, broken.what),
+            None => println!("passed, trace {:016x}", report.digest),
+        }
+    }
+    Ok(report.broken.is_none())
+}
+
+fn read(path: &Path) -> Result<Route, String> {
+    std::fs::read_to_string(path).map_err(|why| why.to_string())?.parse()
+}
+
+fn shrink(route: Route, known: Option<KnownFault>) -> Result<Route, String> {
+    let first = walk::run(&route);
+    let fails = |report: &walk::Report| match known {
+        Some(fault) => report.known_faults.contains(&fault),
+        None => report.broken.as_ref().zip(first.broken.as_ref()).is_some_and(|(now, first)| now.rule == first.rule),
+    };
+    if !fails(&first) {
+        return Err("--shrink: this walk does not show the failure, so there is nothing to shrink".into());
+    }
+    Ok(walk::shrink(route, fails))
+}
+
+#[cfg(feature = "mutants")]
+fn plant(name: &str) -> Result<(), String> {
+    unibus_machine::mutants::enable(name);
+    Ok(())
+}
+
+#[cfg(not(feature = "mutants"))]
+fn plant(_name: &str) -> Result<(), String> {
+    Err("--mutant: this build has no planted bugs; build with `--features unibus-walk/mutants`".into())
+}

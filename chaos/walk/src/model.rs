@@ -1,0 +1,184 @@
+//! The cluster as its users expect it to be. A backup is a clone of the model.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use unibus_client::{Message, Received};
+use unibus_proto::id::RoomId;
+
+use crate::route::{Health, Keeping, Place, Protection, Role, Scope, Terms, User};
+use crate::site::now;
+
+/// The time to live of messages that expire.
+pub const TTL: Duration = Duration::from_secs(2);
+/// The time after its expiry for which a message may still be seen or counted.
+pub const EXPIRY_LAG: Duration = Duration::from_secs(3);
+pub const NUMBER_HEADER: &str = "number";
+pub const KEY_HEADER: &str = "key";
+pub const FAILS_HEADER: &str = "fails";
+
+/// The number that tells a message from all others of a walk.
+pub type Number = u64;
+
+#[derive(Clone, Default)]
+pub struct Model {
+    pub rooms: BTreeMap<Place, Room>,
+    pub revoked: BTreeSet<User>,
+    /// Users with a grant to publish.
+    pub granted: BTreeSet<User>,
+    pub filters: BTreeMap<User, Terms>,
+    pub forbids_plaintext: bool,
+}
+
+#[derive(Clone)]
+pub struct Room {
+    pub id: RoomId,
+    pub protection: Protection,
+    pub keeping: Keeping,
+    pub members: BTreeMap<User, Role>,
+    pub floor: u64,
+    pub head: u64,
+    pub messages: BTreeMap<Number, Sent>,
+    pub ids: BTreeMap<(User, u8), Number>,
+    pub consumers: BTreeMap<(User, Scope), Consumer>,
+    pub values: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Sent {
+    pub number: Number,
+    pub sender: User,
+    pub fate: Fate,
+    pub key: u64,
+    pub health: Health,
+    pub file_bytes: Option<usize>,
+    pub is_delayed: bool,
+    /// The start of the call that sent it.
+    pub began: Duration,
+    /// The time by which it has certainly expired, if it has a time to live.
+    pub expired_by: Option<Duration>,
+    /// Somebody who may delete it has asked for that.
+    pub is_given_up: bool,
+    /// The users who can decrypt it whenever they may read the room.
+    pub promised: BTreeSet<User>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It has this sequence.
+    Stored(u64),
+    Deleted,
+    /// It may be stored, now or later.
+    Unknown,
+    /// The cluster publishes it at this time.
+    Due(Duration),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Consumer {
+    pub terms: Terms,
+    /// The first sequence that it must deliver.
+    pub from: u64,
+    pub is_paused: bool,
+}
+
+impl Model {
+    /// The role of a user who may read a room.
+    pub fn role(&self, user: User, place: Place) -> Option<Role> {
+        self.rooms.get(&place)?.members.get(&user).copied().filter(|_| !self.revoked.contains(&user))
+    }
+
+    pub fn may_read(&self, user: User, place: Place) -> bool {
+        self.role(user, place).is_some()
+    }
+
+    pub fn may_manage(&self, user: User, place: Place) -> bool {
+        self.role(user, place) == Some(Role::Admin)
+    }
+
+    pub fn may_publish(&self, user: User, place: Place) -> bool {
+        let takes_grants = matches!(self.rooms[&place].protection, Protection::Plaintext | Protection::Guests);
+        let is_granted = self.granted.contains(&user) && !self.revoked.contains(&user);
+        self.role(user, place) >= Some(Role::Member) || takes_grants && is_granted
+    }
+
+    pub fn readers(&self, place: Place) -> BTreeSet<User> {
+        self.rooms[&place].members.keys().copied().filter(|user| self.may_read(*user, place)).collect()
+    }
+
+    pub fn places(&self) -> Vec<Place> {
+        self.rooms.keys().copied().collect()
+    }
+
+    pub fn room(&mut self, place: Place) -> &mut Room {
+        self.rooms.get_mut(&place).expect("the step has a room")
+    }
+}
+
+impl Room {
+    /// The stored messages by sequence.
+    pub fn stored(&self) -> BTreeMap<u64, &Sent> {
+        self.messages.values().filter_map(|sent| Some((sent.sequence()?, sent))).collect()
+    }
+
+    pub fn promises(&self, user: User, sent: &Sent) -> bool {
+        !self.protection.encrypts() || sent.promised.contains(&user)
+    }
+
+    /// Records that a user no longer has the keys of the messages so far.
+    pub fn break_promises(&mut self, user: User) {
+        for sent in self.messages.values_mut() {
+            sent.promised.remove(&user);
+        }
+    }
+
+    /// Returns whether a message may appear without a step.
+    pub fn has_pending(&self) -> bool {
+        self.messages.values().any(Sent::is_pending)
+    }
+
+    /// Allows the deletion of the messages before a sequence, and of those whose sequence is not known yet.
+    pub fn give_up_before(&mut self, sequence: u64) {
+        let earlier = self.messages.values_mut().filter(|sent| sent.sequence() < Some(sequence));
+        earlier.for_each(|sent| sent.is_given_up = true);
+    }
+}
+
+impl Sent {
+    pub fn sequence(&self) -> Option<u64> {
+        if let Fate::Stored(sequence) = self.fate { Some(sequence) } else { None }
+    }
+
+    pub fn is_pending(&self) -> bool {
+        matches!(self.fate, Fate::Unknown | Fate::Due(_))
+    }
+
+    pub fn may_have_expired(&self) -> bool {
+        // Log time has whole milliseconds.
+        self.expired_by.is_some() && now() + Duration::from_millis(1) >= self.began + TTL
+    }
+
+    pub fn was_gone_at(&self, time: Duration) -> bool {
+        self.fate == Fate::Deleted || self.expired_by.is_some_and(|expiry| expiry <= time)
+    }
+
+    pub fn message(&self) -> Message {
+        let failures = [0, 1, u32::MAX][self.health as usize];
+        Message::new(body_of(self.number))
+            .header(NUMBER_HEADER, self.number.to_string())
+            .header(KEY_HEADER, self.key.to_string())
+            .header(FAILS_HEADER, failures.to_string())
+    }
+}
+
+pub fn body_of(number: Number) -> String {
+    format!("message {number}")
+}
+
+/// The number of a message. That of a file is its name, so it is known only after decryption.
+pub fn number_of(message: &Received) -> Option<Number> {
+    match message.header(NUMBER_HEADER) {
+        Some(number) => number.parse().ok(),
+        None => message.blob()?.name.parse().ok(),
+    }
+}

@@ -1,0 +1,269 @@
+//! The route of a walk: its setting and its steps. Any list of steps is a valid route, so a failure shrinks by leaving
+//! steps out.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use unibus_proto::id::Handle;
+use unibus_proto::subject::Subject;
+
+/// The filter that selects all stored rooms.
+pub const ALL_ROOMS: &str = "walk.>";
+
+#[derive(Clone, Debug)]
+pub struct Route {
+    pub setting: Setting,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Setting {
+    /// The seed of the cluster, the keys and the order of tasks.
+    pub seed: u64,
+    /// The users whose programs keep their keys on a disk.
+    pub disks: Vec<User>,
+    pub small_limits: bool,
+}
+
+/// An action of a user in a room. Some actions ignore either.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Step(pub User, pub Place, pub Action);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum User {
+    /// The admin of the cluster, who creates all rooms and never leaves them.
+    Ada,
+    Bob,
+    Cy,
+    /// A user who exists only after an invitation.
+    Eve,
+}
+
+impl User {
+    pub fn name(self) -> &'static str {
+        ["ada", "bob", "cy", "eve"][self as usize]
+    }
+
+    pub fn handle(self) -> Handle {
+        self.name().parse().expect("a handle")
+    }
+}
+
+/// A subject, which may stand for one room after another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Place {
+    A,
+    B,
+}
+
+impl Place {
+    pub fn name(self) -> &'static str {
+        ["walk.a", "walk.b"][self as usize]
+    }
+
+    pub fn subject(self) -> Subject {
+        self.name().parse().expect("a subject")
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Action {
+    CreateRoom(Protection, Keeping),
+    RemoveRoom,
+    Keep(Keeping),
+    /// Deletes all but this number of the newest entries.
+    Purge(u64),
+    /// Erases the message with this number of later ones.
+    Erase(usize),
+    /// Adds a member, or changes the role.
+    Admit(User, Role),
+    /// Removes a member, or leaves.
+    Dismiss(User),
+
+    Publish(Batch),
+    /// Publishes under one of a few ids.
+    PublishWithId(u8),
+    /// Stores a file of this number of KiB.
+    PutFile(usize),
+    /// Publishes after this number of seconds.
+    Delay(u64),
+    Read(Reading),
+    /// Reads while the admin publishes.
+    ReadBusy(Reading),
+    Subscribe(Scope),
+    /// Sends a request to a service of this user.
+    Request(User),
+
+    PutConsumer(Scope, Terms),
+    RemoveConsumer(Scope),
+    StartWorker(Scope),
+    /// Fetches a few jobs, and settles or abandons them.
+    Pull {
+        abandons: bool,
+    },
+    /// Works until nothing is left to do, and checks the consumer.
+    Drain(Scope),
+    Steer(Steering),
+
+    PutValue(u8),
+    DeleteValue(u8),
+    ReadValues,
+    /// Takes the lock, or releases it.
+    ToggleLock,
+
+    /// Revokes the user, or reinstates them.
+    ToggleAccess,
+    /// Grants the right to publish in all rooms, or withdraws it.
+    ToggleGrant,
+    Rekey,
+    NewDevice,
+    Invite {
+        withdraws: bool,
+    },
+    /// Kills the user's program, and starts another one.
+    Restart,
+
+    Inspect,
+    /// Forbids plaintext rooms, or allows them.
+    TogglePolicy,
+    ChangeNodes(NodeChange),
+    Backup,
+    Restore,
+    /// Begins a fault, which lasts for `ms` while the walk goes on.
+    Fault {
+        kind: Fault,
+        node: usize,
+        ms: u64,
+    },
+    /// Waits for this number of seconds.
+    Wait(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Protection {
+    Plaintext,
+    Signed,
+    Encrypted,
+    SharedHistory,
+    Guests,
+    ForwardSecret,
+}
+
+impl Protection {
+    pub fn encrypts(self) -> bool {
+        !matches!(self, Self::Plaintext | Self::Signed)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Keeping {
+    Always,
+    Entries(u64),
+    Seconds(u64),
+    UntilDone,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Role {
+    Reader,
+    Member,
+    Admin,
+}
+
+/// Messages whose ordering keys alternate. Every second one is healthy, and the others are like `first`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Batch {
+    pub count: u64,
+    pub first: Health,
+    pub expires: bool,
+}
+
+/// The result of a message as a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Health {
+    Healthy,
+    FailsOnce,
+    FailsAlways,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reading {
+    /// All messages, in pages of this size.
+    Pages(usize),
+    Stream,
+    Last(usize),
+}
+
+/// The rooms of a subscription or a consumer: that of the step, or all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Scope {
+    Room,
+    Filter,
+}
+
+impl Scope {
+    pub fn rooms(self, place: Place) -> &'static str {
+        if self == Self::Room { place.name() } else { ALL_ROOMS }
+    }
+
+    pub fn consumer(self) -> &'static str {
+        ["one", "all"][self as usize]
+    }
+}
+
+/// The settings of a consumer.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Terms {
+    pub from_latest: bool,
+    pub keyed: bool,
+    /// A failed job waits for an hour, which outlasts the walk.
+    pub slow_retry: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Steering {
+    Rewind,
+    SkipAll,
+    Pause,
+    RetryDead,
+    DiscardDead,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeChange {
+    MoveLeader,
+    Drain,
+    AddAndRemove,
+    Replace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    Kill,
+    Pause,
+    Isolate,
+    PowerCutAll,
+    /// The user's program reaches the nodes, but gets no answers.
+    LoseAnswers,
+}
+
+/// One line of JSON for the setting, and one for each step.
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", serde_json::json!(self.setting))?;
+        self.steps.iter().try_for_each(|step| writeln!(f, "{}", serde_json::json!(step)))
+    }
+}
+
+impl FromStr for Route {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut lines = text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty());
+        let setting =
+            serde_json::from_str(lines.next().unwrap_or_default()).map_err(|why| format!("setting: {why}"))?;
+        let step = |line| serde_json::from_str(line).map_err(|why| format!("step {line}: {why}"));
+        Ok(Self { setting, steps: lines.map(step).collect::<Result<_, _>>()? })
+    }
+}

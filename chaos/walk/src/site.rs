@@ -1,0 +1,162 @@
+//! The simulated cluster of a walk, with its faults.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use openraft_rt::AsyncRuntime;
+use unibus_chaos::plan::Plan;
+use unibus_chaos::run::cluster::{Cluster, client_address};
+use unibus_chaos::sim::executor::Domain;
+use unibus_chaos::sim::grpc::SimPlatform;
+use unibus_chaos::sim::hub::{Endpoint, LinkTiming};
+use unibus_chaos::sim::runtime::{Handle, SimRuntime};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode};
+use unibus_machine::Limits;
+use unibus_proto::code::Outcome;
+use unibus_proto::files::Identity;
+use unibus_proto::id::NodeId;
+
+use crate::route::{Fault, Setting};
+
+/// The highest id of a node: enough for two restores and a new node before each.
+pub const NODE_ID_MAX: u64 = 12;
+/// The time limit of calls. The longest faults outlast it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after the end of a fault in which a call may still fail.
+const AFTERMATH: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Virtual time since the walk began.
+pub fn now() -> Duration {
+    Duration::from_nanos(Handle::current().now_nanos())
+}
+
+pub async fn sleep(duration: Duration) {
+    SimRuntime::sleep(duration).await;
+}
+
+pub struct Site {
+    pub cluster: Cluster,
+    pub limits: Limits,
+    seed: u64,
+    clients: Cell<u64>,
+    faults_end: Cell<Option<Duration>>,
+    is_healed: Cell<bool>,
+    /// The number of calls that were repeated after a fault.
+    pub repeats: Cell<u64>,
+}
+
+impl Site {
+    pub fn new(setting: &Setting) -> Self {
+        let seed = setting.seed;
+        let drawn = Plan::of_seed(seed);
+        let link = LinkTiming { stream_loss_per_million: 0, connection_loss_per_million: 0, ..drawn.link };
+        let plan = Plan { shards: drawn.shards - 1, link, faults: Vec::new(), ..drawn };
+        let mut limits = Limits::default();
+        if setting.small_limits {
+            limits.waiting = 5;
+            limits.tick_rows = 4;
+        }
+        let cluster = Cluster::with_limits(&plan, limits);
+        Self {
+            cluster,
+            limits,
+            seed,
+            clients: 0.into(),
+            faults_end: None.into(),
+            is_healed: false.into(),
+            repeats: 0.into(),
+        }
+    }
+
+    pub fn platform(&self) -> SimPlatform {
+        self.clients.update(|count| count + 1);
+        SimPlatform::new(self.seed, self.clients.get(), self.cluster.hub().clone(), self.cluster.listeners().clone())
+    }
+
+    /// A client that also knows the addresses of later nodes, as it would through DNS.
+    pub fn client(&self, platform: SimPlatform, identity: Identity) -> Client<SimPlatform> {
+        let mut config = ClientConfig::new((1..=NODE_ID_MAX).map(NodeId).map(client_address)).patience(CALL_TIMEOUT);
+        config.cluster_id = Some(self.cluster.cluster_id());
+        Client::unconnected(platform, config, identity)
+    }
+
+    /// Records that calls may fail during the next `duration`.
+    pub fn disturb(&self, duration: Duration) {
+        self.faults_end.update(|end| end.max(Some(now() + duration)));
+        self.is_healed.set(false);
+    }
+
+    /// Returns whether a fault explains the error of a call that began at this time.
+    pub fn explains(&self, error: &Error, began: Duration) -> bool {
+        let is_open = error.is_transient() || error.code.outcome() == Outcome::Unknown;
+        let is_passing = is_open || matches!(error.code, ErrorCode::NoLeader | ErrorCode::Unreachable);
+        (is_passing || error.outcome == Outcome::Unknown)
+            && self.faults_end.get().is_some_and(|end| began < end + AFTERMATH)
+    }
+
+    /// Waits for the end of all faults, and until the nodes are ready.
+    pub async fn heal(&self) -> Result<(), Error> {
+        if self.is_healed.replace(true) {
+            return Ok(());
+        }
+        sleep(self.faults_end.get().unwrap_or_default().saturating_sub(now())).await;
+        self.cluster.ids().into_iter().for_each(|id| self.cluster.start(id));
+        sleep(Duration::from_secs(1)).await;
+        self.cluster.wait_ready(READY_TIMEOUT).await.map_err(|why| Error::new(ErrorCode::NoLeader, why))
+    }
+
+    /// Makes a call. If a fault makes it fail, it is repeated after the fault, as a user would.
+    pub fn insist<'a, T>(
+        &'a self,
+        call: impl AsyncFn() -> Result<T, Error> + 'a,
+    ) -> LocalBoxFuture<'a, Result<T, Error>> {
+        async move {
+            loop {
+                let began = now();
+                match Box::pin(call()).await {
+                    Err(error) if self.explains(&error, began) => self.repeats.update(|count| count + 1),
+                    result => return result,
+                }
+                self.heal().await?;
+                sleep(Duration::from_millis(500)).await;
+            }
+        }
+        .boxed_local()
+    }
+
+    /// Begins a fault after `delay`, so that it hits in the middle of a later step.
+    pub fn inflict(&self, fault: Fault, node: usize, client: Endpoint, delay: Duration, duration: Duration) {
+        self.disturb(delay + duration);
+        let cluster = self.cluster.clone();
+        let all = cluster.ids();
+        let node = all[node % all.len()];
+        drop(Handle::current().spawn_in(Domain::HARNESS, async move {
+            sleep(delay).await;
+            match fault {
+                Fault::Kill | Fault::PowerCutAll => {
+                    let hit = if fault == Fault::Kill { vec![node] } else { all };
+                    hit.iter().for_each(|id| cluster.kill(*id, fault == Fault::PowerCutAll));
+                    sleep(duration).await;
+                    hit.iter().for_each(|id| cluster.start(*id));
+                }
+                Fault::Pause => {
+                    let Some(paused) = cluster.pause(node) else { return };
+                    sleep(duration).await;
+                    cluster.resume(paused);
+                }
+                Fault::Isolate | Fault::LoseAnswers => {
+                    let deaf = if fault == Fault::Isolate { Endpoint::node(node) } else { client };
+                    let others = all.into_iter().map(Endpoint::node).filter(|other| *other != deaf);
+                    let mut links: Vec<_> = others.clone().map(|other| (other, deaf)).collect();
+                    links.extend(others.filter(|_| fault == Fault::Isolate).map(|other| (deaf, other)));
+                    links.iter().for_each(|(from, to)| cluster.hub().cut(*from, *to));
+                    sleep(duration).await;
+                    links.iter().for_each(|(from, to)| cluster.hub().heal(*from, *to));
+                }
+            }
+        }));
+    }
+}

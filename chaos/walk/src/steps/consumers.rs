@@ -1,0 +1,211 @@
+//! Consumers and their workers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::ready;
+use parking_lot::Mutex;
+use unibus_client::{ConsumerUpdate, Job, JobError, Start};
+use unibus_proto::id::ConsumerName;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::ConsumerSettings;
+
+use crate::coverage::api;
+use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, number_of};
+use crate::route::{ALL_ROOMS, Place, Scope, Steering, Terms, User};
+use crate::verdict::{Checked, ensure};
+use crate::world::{Journal, Task, World};
+
+pub fn name_of(scope: Scope) -> ConsumerName {
+    scope.consumer().parse().expect("a name")
+}
+
+pub fn all_rooms() -> SubjectFilter {
+    ALL_ROOMS.parse().expect("a filter")
+}
+
+/// Works on a job, which fails as often as its header says.
+pub fn handle(journal: &Arc<Mutex<Journal>>, user: User, scope: Scope, job: &Job) -> Result<(), JobError> {
+    let mut journal = journal.lock();
+    let id = (user, scope, number_of(&job.message).unwrap_or_default());
+    journal.seen.push((user, job.message.clone()));
+    if job.deliveries <= job.message.header(FAILS_HEADER).and_then(|count| count.parse().ok()).unwrap_or(0) {
+        journal.failed.insert(id);
+        return Err(JobError::retry("as planned"));
+    }
+    journal.finished.insert(id);
+    journal.ever_finished.insert(id);
+    Ok(())
+}
+
+impl World {
+    /// The consumer of a user who may read the room.
+    pub fn consumer(&self, user: User, place: Place, scope: Scope) -> Option<Consumer> {
+        self.model.rooms[&place].consumers.get(&(user, scope)).copied().filter(|_| self.model.may_read(user, place))
+    }
+
+    /// Creates a consumer, or puts an existing one again as a start script would, which must not move it.
+    pub async fn put_consumer(&mut self, user: User, place: Place, scope: Scope, terms: Terms) -> Checked<bool> {
+        let bus = self.bus(user);
+        let known = match scope {
+            Scope::Room => self.model.room(place).consumers.get(&(user, scope)).map(|consumer| consumer.terms),
+            Scope::Filter => self.model.filters.get(&user).copied(),
+        };
+        let terms = known.unwrap_or(terms);
+        let retry_ms = if terms.slow_retry { 3_600_000 } else { 100 };
+        let settings = ConsumerSettings { ack_wait_ms: 2_000, deliveries_max: 3, unacked_max: 6, retry_ms };
+        let start = Some(if terms.from_latest { Start::Latest } else { Start::Earliest });
+        let key = if terms.keyed { KEY_HEADER } else { "" };
+        let name = name_of(scope);
+        let put = async || match scope {
+            Scope::Room if terms.keyed => bus
+                .client()
+                .change_ordered_consumer(place.subject(), &name, key, settings, start, false)
+                .await
+                .map(drop),
+            Scope::Room => {
+                api!(bus.change_consumer(place.subject(), name.as_str(), settings, start, false)).await.map(drop)
+            }
+            Scope::Filter => {
+                let update = ConsumerUpdate::default().settings(settings).key(key).earliest(!terms.from_latest);
+                bus.client().put_filter_consumer(&all_rooms(), &name, update).await
+            }
+        };
+        let is_allowed = if scope == Scope::Room { self.model.may_read(user, place) } else { self.is_active(user) };
+        if !self.attempt(place, is_allowed, put).await? || known.is_some() {
+            return Ok(is_allowed);
+        }
+
+        let mut places = vec![place];
+        if scope == Scope::Filter {
+            self.model.filters.insert(user, terms);
+            places = self.model.places().into_iter().filter(|place| self.model.may_read(user, *place)).collect();
+        }
+        for place in places {
+            let from = self.start_after_move(user, place, terms.from_latest).await?;
+            self.model.room(place).consumers.insert((user, scope), Consumer { terms, from, is_paused: false });
+        }
+        Ok(true)
+    }
+
+    /// Returns the first sequence of a consumer that was just moved. Only an admin's skip may delete jobs.
+    async fn start_after_move(&mut self, user: User, place: Place, skips: bool) -> Checked<u64> {
+        if skips && self.model.may_manage(user, place) {
+            self.model.room(place).give_up_before(u64::MAX);
+        }
+        self.audit(place).await?;
+        Ok(if skips { self.model.room(place).head + 1 } else { 0 })
+    }
+
+    /// Expects the jobs of a room to be delivered again.
+    fn forget_finished(&mut self, user: User, place: Place, scope: Scope) {
+        for number in self.model.room(place).messages.keys() {
+            self.journal.lock().finished.remove(&(user, scope, *number));
+        }
+    }
+
+    pub async fn remove_consumer(&mut self, user: User, place: Place, scope: Scope) -> Checked<bool> {
+        if self.consumer(user, place, scope).is_none() {
+            return Ok(false);
+        }
+        let bus = self.bus(user);
+        let name = name_of(scope);
+        let mut places = vec![place];
+        if scope == Scope::Room {
+            self.site.insist(async || bus.client().remove_consumer(place.subject(), &name).await).await?;
+        } else {
+            self.site.insist(async || bus.client().remove_filter_consumer(&all_rooms(), &name).await).await?;
+            let left = self.site.insist(async || bus.client().filter_consumers().await).await?;
+            ensure!(Counts, left.is_empty(), "a removed consumer is listed: {left:?}");
+            self.model.filters.remove(&user);
+            places = self.model.places();
+        }
+
+        for task in &mut self.program(user).tasks {
+            task.may_end |= task.is_worker && task.scope == scope && task.covers(place);
+        }
+        for place in places {
+            self.model.room(place).consumers.remove(&(user, scope));
+            self.forget_finished(user, place, scope);
+        }
+        Ok(true)
+    }
+
+    pub fn start_worker(&mut self, user: User, place: Place, scope: Scope) -> bool {
+        if self.consumer(user, place, scope).is_none() {
+            return false;
+        }
+        let bus = self.bus(user);
+        let journal = self.journal.clone();
+        let worker = api!(bus.worker(scope.rooms(place), scope.consumer()));
+        let worker = worker.parallel(self.random.between(1, 3) as usize).prefetch(self.random.below(3) as usize);
+        let work = async move { worker.run(|job| ready(handle(&journal, user, scope, &job))).await.map(drop) };
+        self.program(user).spawn(Task::new(place, scope, true), work);
+        true
+    }
+
+    pub async fn pull(&mut self, user: User, place: Place, abandons: bool) -> Checked<bool> {
+        let Some(consumer) = self.consumer(user, place, Scope::Room) else { return Ok(false) };
+        let jobs = self.bus(user).worker(place.name(), Scope::Room.consumer()).jobs()?;
+        let pull = async || {
+            let fetched = jobs.fetch(3, Duration::ZERO).await?;
+            let count = fetched.len();
+            for job in fetched.into_iter().filter(|_| !abandons) {
+                match handle(&self.journal, user, Scope::Room, &job) {
+                    Ok(()) => job.ack().await?,
+                    Err(_) => job.retry_later("as planned").await?,
+                }
+            }
+            Ok(count)
+        };
+        let count = self.site.insist(pull).await?;
+        ensure!(Counts, count <= if consumer.is_paused { 0 } else { 3 }, "{consumer:?} has delivered {count} jobs");
+        Ok(true)
+    }
+
+    pub async fn steer(&mut self, user: User, place: Place, steering: Steering) -> Checked<bool> {
+        let scope = Scope::Room;
+        let Some(mut consumer) = self.consumer(user, place, scope) else { return Ok(false) };
+        let bus = self.bus(user);
+        let name = name_of(scope);
+        match steering {
+            Steering::Rewind => {
+                self.forget_finished(user, place, scope);
+                let rewind = async || bus.client().reset_consumer(place.subject(), &name, Start::Earliest).await;
+                self.site.insist(rewind).await?;
+                consumer.from = self.start_after_move(user, place, false).await?;
+            }
+            Steering::SkipAll => {
+                let end = Sequence(self.model.room(place).head + 1);
+                self.site.insist(async || bus.client().skip_consumer(place.subject(), &name, end).await).await?;
+                self.model.room(place).consumers.remove(&(user, scope));
+                consumer.from = self.start_after_move(user, place, true).await?;
+            }
+            Steering::Pause => {
+                let admin = self.bus(User::Ada);
+                let admin = api!(admin.with_consumers_of(user.handle()));
+                self.site.insist(async || admin.client().pause_consumer(place.subject(), &name, true).await).await?;
+                consumer.is_paused = true;
+            }
+            Steering::RetryDead | Steering::DiscardDead => {
+                let letters = api!(bus.dead_letters(place.name(), scope.consumer()))?;
+                let dead = self.site.insist(async || letters.list().await).await?;
+                let dead: Vec<_> = dead.iter().map(|letter| letter.sequence).collect();
+                if steering == Steering::RetryDead {
+                    self.site.insist(async || letters.retry(&dead).await).await?;
+                } else {
+                    self.site.insist(async || letters.discard(&dead).await).await?;
+                    let stored = self.model.rooms[&place].stored();
+                    let discarded =
+                        dead.iter().filter_map(|sequence| Some((user, scope, stored.get(sequence)?.number)));
+                    let mut journal = self.journal.lock();
+                    journal.finished.extend(discarded.clone());
+                    journal.ever_finished.extend(discarded);
+                }
+            }
+        }
+        self.model.room(place).consumers.insert((user, scope), consumer);
+        Ok(true)
+    }
+}

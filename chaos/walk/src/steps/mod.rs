@@ -1,0 +1,104 @@
+//! The steps of a walk. Each one calls the SDK, compares the answer with the model, and updates the model. It returns
+//! false if it was refused, or had nothing to act on.
+
+mod consumers;
+mod drain;
+mod operator;
+mod people;
+mod publish;
+mod read;
+mod requests;
+mod rooms;
+mod state;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{LocalBoxFuture, ok};
+
+use crate::route::{Action, Reading, Step};
+use crate::site::sleep;
+use crate::verdict::Checked;
+use crate::world::World;
+
+/// The longest delay of a fault, in milliseconds: about the time of a step.
+const FAULT_DELAY_MS_MAX: u64 = 120;
+
+impl World {
+    pub async fn take(&mut self, step: Step) -> Checked<bool> {
+        let has_effect = self.act(step).await?;
+        if has_effect && !matches!(step.2, Action::Fault { .. }) {
+            self.audit(step.1).await?;
+        }
+        self.check_seen()?;
+        Ok(has_effect)
+    }
+
+    fn act(&mut self, Step(user, place, action): Step) -> LocalBoxFuture<'_, Checked<bool>> {
+        match action {
+            _ if !self.programs.contains_key(&user) => ok(false).boxed_local(),
+            Action::Wait(seconds) => sleep(Duration::from_secs(seconds)).map(|()| Ok(true)).boxed_local(),
+            Action::Fault { kind, node, ms } => {
+                let delay = Duration::from_millis(self.random.below(FAULT_DELAY_MS_MAX));
+                self.site.inflict(kind, node, self.programs[&user].endpoint, delay, Duration::from_millis(ms));
+                ok(true).boxed_local()
+            }
+            Action::Inspect => self.inspect().boxed_local(),
+            Action::TogglePolicy => self.toggle_policy().boxed_local(),
+            Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),
+            Action::Backup => self.back_up().boxed_local(),
+            Action::Restore => self.restore().boxed_local(),
+            Action::ToggleAccess => self.toggle_access(user).boxed_local(),
+            Action::ToggleGrant => self.toggle_grant(user).boxed_local(),
+            Action::Rekey => self.rekey(user).boxed_local(),
+            Action::NewDevice => self.new_device(user).boxed_local(),
+            Action::Restart => self.restart(user).boxed_local(),
+            Action::Request(server) => self.request(user, server).boxed_local(),
+            Action::CreateRoom(protection, keeping) => self.create_room(place, protection, keeping).boxed_local(),
+
+            _ if !self.model.rooms.contains_key(&place) => ok(false).boxed_local(),
+            Action::RemoveRoom => self.remove_room(user, place).boxed_local(),
+            Action::Keep(keeping) => self.keep(user, place, keeping).boxed_local(),
+            Action::Purge(kept) => self.purge(user, place, kept).boxed_local(),
+            Action::Erase(later) => self.erase(user, place, later).boxed_local(),
+            Action::Admit(member, role) => self.admit(user, place, member, role).boxed_local(),
+            Action::Dismiss(member) => self.dismiss(user, place, member).boxed_local(),
+            Action::Invite { withdraws } => self.invite(place, withdraws).boxed_local(),
+            Action::Publish(batch) => self.publish(user, place, batch).boxed_local(),
+            Action::PublishWithId(id) => self.publish_with_id(user, place, id).boxed_local(),
+            Action::PutFile(kib) => self.put_file(user, place, kib << 10).boxed_local(),
+            Action::Delay(seconds) => self.delay(user, place, Duration::from_secs(seconds)).boxed_local(),
+            Action::Read(reading) => self.read(user, place, reading, false).boxed_local(),
+            Action::ReadBusy(reading) => self.read(user, place, reading, true).boxed_local(),
+            Action::Subscribe(scope) => self.subscribe(user, place, scope).boxed_local(),
+            Action::PutConsumer(scope, terms) => self.put_consumer(user, place, scope, terms).boxed_local(),
+            Action::RemoveConsumer(scope) => self.remove_consumer(user, place, scope).boxed_local(),
+            Action::StartWorker(scope) => ok(self.start_worker(user, place, scope)).boxed_local(),
+            Action::Pull { abandons } => self.pull(user, place, abandons).boxed_local(),
+            Action::Drain(scope) => self.drain(user, place, scope).boxed_local(),
+            Action::Steer(steering) => self.steer(user, place, steering).boxed_local(),
+            Action::PutValue(key) => self.write_value(user, place, key, true).boxed_local(),
+            Action::DeleteValue(key) => self.write_value(user, place, key, false).boxed_local(),
+            Action::ReadValues => self.read_values(user, place).boxed_local(),
+            Action::ToggleLock => self.toggle_lock(user, place).boxed_local(),
+        }
+    }
+
+    /// Ends the faults, and checks what runs beside the steps. Returns the last steps of every walk, in which all
+    /// consumers are drained and all users read everything.
+    pub async fn settle(&mut self) -> Checked<Vec<Step>> {
+        self.site.heal().await?;
+        self.await_delayed().await?;
+        self.check_tasks().await?;
+
+        let mut steps = Vec::new();
+        for (&place, room) in &self.model.rooms {
+            steps.extend(room.consumers.keys().map(|&(user, scope)| Step(user, place, Action::Drain(scope))));
+            for &user in self.programs.keys() {
+                steps.push(Step(user, place, Action::Read(Reading::Stream)));
+                steps.extend((!room.values.is_empty()).then_some(Step(user, place, Action::ReadValues)));
+            }
+        }
+        Ok(steps)
+    }
+}

@@ -1,0 +1,208 @@
+//! The operator's work: looking at the cluster, changing its nodes, backups and restores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use unibus_chaos::backups::{self, Saved};
+use unibus_chaos::sim::grpc::authority_signature;
+use unibus_client::Platform;
+use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::principal::Principal;
+use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, UserRole, UserStatus};
+
+use super::consumers::all_rooms;
+use crate::coverage::api;
+use crate::route::{NodeChange, Scope, User};
+use crate::site::sleep;
+use crate::verdict::{Broken, Checked, Rule, ensure};
+use crate::world::{Backup, World};
+
+const RESTORES_MAX: u64 = 2;
+
+impl World {
+    /// Compares the operator's lists with the model.
+    pub async fn inspect(&mut self) -> Checked<bool> {
+        let bus = self.bus(User::Ada);
+        let client = bus.client();
+        let Self { site, model, .. } = &*self;
+        site.heal().await?;
+
+        let users = site.insist(async || client.list_users().await).await?;
+        let found: Vec<_> = users.iter().map(|it| (it.handle.as_str(), it.status() == UserStatus::Active)).collect();
+        let expected: Vec<_> = self.programs.keys().map(|user| (user.name(), self.is_active(*user))).collect();
+        ensure!(Counts, found == expected, "the users are {found:?}, expected {expected:?}");
+        for user in &model.granted {
+            let grants = site.insist(async || client.list_grants(Some(&Principal::User(user.handle()))).await).await?;
+            ensure!(Counts, grants.len() == 1, "{user:?} has the grants {grants:?}");
+        }
+
+        let filter = all_rooms();
+        let (rooms, _) = site.insist(async || api!(bus.list_rooms_page(Some(&filter), 10, "")).await).await?;
+        ensure!(Counts, rooms.len() == model.rooms.len(), "the rooms are {rooms:?}");
+        let plaintext = site.insist(async || client.plaintext_rooms().await).await?;
+        let expected = model.rooms.values().filter(|room| !room.protection.encrypts()).count();
+        ensure!(Counts, plaintext.len() == expected, "the plaintext rooms are {plaintext:?}");
+        let policy = site.insist(async || client.policy().await).await?;
+        ensure!(Kept, policy.forbids_plaintext == model.forbids_plaintext, "the policy is {policy:?}");
+        let audit = site.insist(async || client.audit(0, 1_000).await).await?;
+        ensure!(Counts, audit.entries.len() as u64 == audit.head_sequence, "the audit log lacks entries");
+
+        let groups = site.insist(async || client.groups(None).await).await?.groups;
+        ensure!(Counts, groups.len() == site.cluster.groups().count(), "the groups are {groups:?}");
+        site.insist(async || client.status(None).await).await?;
+        site.insist(async || client.node_config(None).await).await?;
+        site.insist(async || client.snapshot(None).await).await?;
+        let verified = site.insist(async || client.verify().await).await?;
+        ensure!(Sound, verified.groups.iter().all(|group| group.differences.is_empty()), "{verified:?}");
+        Ok(true)
+    }
+
+    /// Has a temporary admin change the policy, who cannot change it back afterwards.
+    pub async fn toggle_policy(&mut self) -> Checked<bool> {
+        let deputy = User::Cy;
+        if !self.is_active(deputy) {
+            return Ok(false);
+        }
+        self.site.heal().await?;
+        let admin = self.bus(User::Ada);
+        let bus = self.bus(deputy);
+        let forbids = !self.model.forbids_plaintext;
+        for (role, forbids_plaintext) in [(UserRole::Admin, forbids), (UserRole::Member, !forbids)] {
+            self.site.insist(async || admin.client().set_user_role(&deputy.handle(), role).await).await?;
+            let policy = ClusterPolicy { forbids_plaintext, ..ClusterPolicy::default() };
+            let set = self.site.insist(async || bus.client().set_policy(policy.clone()).await).await;
+            ensure!(Access, set.is_ok() == (role == UserRole::Admin), "setting the policy as {role:?} gives {set:?}");
+        }
+        self.model.forbids_plaintext = forbids;
+        Ok(true)
+    }
+
+    pub async fn change_nodes(&mut self, change: NodeChange) -> Checked<bool> {
+        self.site.heal().await?;
+        let bus = self.bus(User::Ada);
+        let client = bus.client();
+        let cluster = self.site.cluster.clone();
+        let ids = cluster.ids();
+        let old = *self.random.pick(&ids).expect("a cluster has nodes");
+        let new = NodeId(ids[ids.len() - 1].0 + 1);
+        let old_name = format!("n{old}");
+        let new_name = format!("n{new}");
+        self.site.disturb(Duration::ZERO);
+
+        match change {
+            NodeChange::MoveLeader => {
+                let moved = self.site.insist(async || client.transfer_leader(GroupId(1), old).await).await?;
+                ensure!(Progress, moved.leader == old.0, "the leader is n{}, expected {old_name}", moved.leader);
+            }
+            NodeChange::Drain => {
+                self.site.insist(async || client.drain_node(&old_name).await).await?;
+                self.await_node(old, NodeState::Draining).await?;
+                self.site.insist(async || client.undrain_node(&old_name).await).await?;
+            }
+            // A simulated node that joins knows only the nodes of the plan.
+            _ if self.has_new_node => return Ok(false),
+            NodeChange::AddAndRemove | NodeChange::Replace => {
+                self.has_new_node = true;
+                cluster.add_joining(new);
+                cluster.start(new);
+                self.await_node(new, NodeState::Waiting).await?;
+                if change == NodeChange::AddAndRemove {
+                    self.site.insist(async || client.add_node(&new_name).await).await?;
+                    self.await_node(new, NodeState::Voter).await?;
+                }
+                cluster.kill(old, true);
+                cluster.retire(old);
+                match change {
+                    NodeChange::Replace => client.replace_node(&old_name, &new_name).await?,
+                    _ => client.remove_node(&old_name).await?,
+                };
+                self.await_node(old, NodeState::Removed).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn await_node(&self, id: NodeId, state: NodeState) -> Checked {
+        let bus = self.bus(User::Ada);
+        loop {
+            let listed = bus.client().list_nodes().await?;
+            if listed.moving.is_empty() && listed.nodes.iter().any(|it| it.node_id == id.0 && it.state() == state) {
+                return Ok(());
+            }
+            sleep(Duration::from_millis(300)).await;
+        }
+    }
+
+    pub async fn back_up(&mut self) -> Checked<bool> {
+        let bus = self.bus(User::Ada);
+        let take = async || {
+            let mut files = BTreeMap::new();
+            let record = backups::fetch(bus.client(), &mut files).await?;
+            Ok(Saved { began: 0, record, files })
+        };
+        let saved = self.site.insist(take).await?;
+        self.backup = Some(Backup { saved, model: self.model.clone(), dismissed: BTreeSet::new() });
+        Ok(true)
+    }
+
+    /// Continues from the backup on new nodes, while all programs keep running.
+    pub async fn restore(&mut self) -> Checked<bool> {
+        let Some(backup) = self.backup.as_ref().filter(|_| self.restores < RESTORES_MAX) else { return Ok(false) };
+        self.site.heal().await?;
+        self.check_sound()?;
+        let lost = self.site.cluster.clone();
+        lost.ids().into_iter().for_each(|id| lost.kill(id, false));
+        self.site.cluster = lost.successor(&backup.saved).await.map_err(|what| Broken { rule: Rule::Kept, what })?;
+        self.site.disturb(Duration::ZERO);
+        self.site.heal().await?;
+        self.restores += 1;
+        self.has_new_node = false;
+
+        let before = std::mem::replace(&mut self.model, backup.model.clone());
+        let dismissed = backup.dismissed.clone();
+        let backup_ms = backup.saved.record.source.as_ref().map_or(0, |source| source.time_ms);
+        self.let_in.extend(&before.revoked);
+        for (&user, program) in &mut self.programs {
+            for (&place, room) in &before.rooms {
+                if !self.model.may_read(user, place) || self.model.rooms[&place].id != room.id {
+                    program.lose(place);
+                }
+            }
+            for task in &mut program.tasks {
+                let room = self.model.rooms.get(&task.place);
+                let has_consumer = match task.scope {
+                    Scope::Room => room.is_some_and(|room| room.consumers.contains_key(&(user, task.scope))),
+                    Scope::Filter => self.model.filters.contains_key(&user),
+                };
+                task.may_end |= self.model.revoked.contains(&user) || task.is_worker && !has_consumer;
+            }
+        }
+
+        self.sign_notice(backup_ms).await?;
+        // The manual asks for these steps.
+        for place in self.model.places() {
+            let id = self.model.room(place).id;
+            for (_, member) in dismissed.iter().filter(|(room, _)| *room == id) {
+                self.dismiss(User::Ada, place, *member).await?;
+            }
+            self.audit(place).await?;
+        }
+        Ok(true)
+    }
+
+    /// Signs the notice of the restore again, as an operator does after a new certificate authority.
+    async fn sign_notice(&self, lost_from_ms: u64) -> Checked {
+        let bus = self.bus(User::Ada);
+        let history = self.site.insist(async || bus.client().last_restore_ms().await).await?.unwrap_or_default();
+        let lost_until_ms = self.site.platform().wall_ms();
+        let mut notice = RestoreNotice { history, lost_from_ms, lost_until_ms, signatures: Vec::new() };
+        notice.signatures.push(authority_signature(&notice.signed_bytes(self.site.cluster.cluster_id())).into());
+        Ok(self.site.insist(async || bus.client().put_restore_notice(notice.clone()).await).await?)
+    }
+
+    pub fn check_sound(&self) -> Checked {
+        let exits = self.site.cluster.exits();
+        ensure!(Sound, exits.is_empty(), "{exits:?}");
+        self.site.cluster.check_rows().map_err(|what| Broken { rule: Rule::Sound, what })
+    }
+}

@@ -1,0 +1,239 @@
+//! Messages, ids, files and delayed messages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use unibus_chaos::sim::grpc::SimPlatform;
+use unibus_client::state::When;
+use unibus_client::{Error, RoomPublisher};
+use unibus_proto::code::Outcome;
+use unibus_proto::limits::FILE_PART_BYTES;
+
+use crate::coverage::api;
+use crate::model::{EXPIRY_LAG, Fate, NUMBER_HEADER, Number, Sent, TTL, body_of};
+use crate::route::{Batch, Health, Keeping, Place, Role, User};
+use crate::site::{now, sleep};
+use crate::verdict::{Checked, KnownFault, ensure};
+use crate::world::World;
+
+/// The time by which a delayed message may be late in a healthy cluster.
+const FIRING_LAG: Duration = Duration::from_secs(4);
+
+pub fn file_content(number: Number, bytes: usize) -> Vec<u8> {
+    vec![number as u8; bytes]
+}
+
+pub fn file_parts(bytes: usize) -> u64 {
+    bytes.div_ceil(FILE_PART_BYTES).max(1) as u64
+}
+
+impl World {
+    /// Prepares a healthy message for the room's current members.
+    pub fn compose(&mut self, sender: User, place: Place) -> Sent {
+        let number = self.entitled.len() as Number + 1;
+        self.entitled.insert(number, self.model.room(place).members.keys().copied().chain([sender]).collect());
+        Sent {
+            number,
+            sender,
+            fate: Fate::Unknown,
+            key: 0,
+            health: Health::Healthy,
+            file_bytes: None,
+            is_delayed: false,
+            began: now(),
+            expired_by: None,
+            is_given_up: false,
+            promised: self.model.readers(place),
+        }
+    }
+
+    /// Records the answer to a message. One that certainly failed stays out of the model, so no reader may find it.
+    pub fn record(&mut self, place: Place, mut sent: Sent, answer: &Result<u64, Error>) -> Checked {
+        match answer {
+            Ok(sequence) => {
+                ensure!(Access, self.model.may_publish(sent.sender, place), "{:?} has published", sent.sender);
+                sent.fate = Fate::Stored(*sequence);
+            }
+            Err(error) if error.outcome == Outcome::None => return Ok(()),
+            Err(_) => {}
+        }
+        for user in &sent.promised {
+            for task in self.program(*user).tasks.iter_mut().filter(|task| !task.is_worker && task.covers(place)) {
+                task.owed.insert((place, sent.number));
+            }
+        }
+        self.model.room(place).messages.insert(sent.number, sent);
+        Ok(())
+    }
+
+    /// Judges a failed publish. After a fault it waits until the messages that were on their way have arrived.
+    pub async fn judge(&mut self, place: Place, is_allowed: bool, began: Duration, error: Error) -> Checked<bool> {
+        if self.site.explains(&error, began) {
+            self.site.heal().await?;
+            self.audit(place).await?;
+        } else {
+            ensure!(Progress, !is_allowed, "a publish failed: {error}");
+            self.check_unchanged(place, &error).await?;
+        }
+        Ok(false)
+    }
+
+    pub async fn publish(&mut self, user: User, place: Place, batch: Batch) -> Checked<bool> {
+        // A publisher may fail once its room or its rights have changed. Programs then open another one.
+        if !batch.expires
+            && let Some(publisher) = self.program(user).publishers.get(&place).cloned()
+        {
+            if self.send(&publisher, user, place, batch).await?.is_none() {
+                return Ok(true);
+            }
+            self.program(user).publishers.remove(&place);
+            self.site.heal().await?;
+            self.audit(place).await?;
+        }
+
+        let bus = self.bus(user);
+        let began = now();
+        let open = async || match batch.expires {
+            true => api!(bus.publisher_with(place.name(), |builder| builder.ttl(TTL))).await,
+            false => api!(bus.publisher(place.name())).await,
+        };
+        let opened = self.site.insist(open).await;
+        let failure = match &opened {
+            Ok(publisher) => self.send(publisher, user, place, batch).await?,
+            Err(error) => Some(error.clone()),
+        };
+        if let Some(error) = failure {
+            return self.judge(place, self.model.may_publish(user, place), began, error).await;
+        }
+        if !batch.expires {
+            self.program(user).publishers.insert(place, Arc::new(opened?));
+        }
+        Ok(true)
+    }
+
+    /// Sends and records a batch, and returns its first error.
+    async fn send(
+        &mut self,
+        publisher: &RoomPublisher<SimPlatform>,
+        user: User,
+        place: Place,
+        batch: Batch,
+    ) -> Checked<Option<Error>> {
+        let healths = [batch.first, Health::Healthy];
+        let compose = |at: u64| Sent { key: at % 2, health: healths[at as usize % 2], ..self.compose(user, place) };
+        let all: Vec<_> = (0..batch.count).map(compose).collect();
+        let answers = match &all[..] {
+            [only] => vec![Box::pin(publisher.send(only.message())).await],
+            _ => match Box::pin(publisher.submit(all.iter().map(Sent::message).collect())).await {
+                Ok(answers) => join_all(answers).await,
+                Err(error) => vec![Err(error); all.len()],
+            },
+        };
+
+        let failure = answers.iter().find_map(|answer| answer.clone().err());
+        if failure.is_some() {
+            self.site.heal().await?;
+        }
+        for (sent, answer) in all.into_iter().zip(answers) {
+            let expired_by = batch.expires.then(|| now() + TTL + EXPIRY_LAG);
+            self.record(place, Sent { expired_by, ..sent }, &answer.map(|ack| ack.sequence.0))?;
+        }
+        Ok(failure)
+    }
+
+    pub async fn publish_with_id(&mut self, user: User, place: Place, id: u8) -> Checked<bool> {
+        let bus = self.bus(user);
+        let began = now();
+        let room = self.model.room(place);
+        let earlier = room.ids.get(&(user, id)).map(|number| room.messages[number].clone());
+        let sent = earlier.clone().unwrap_or_else(|| self.compose(user, place));
+        let send = async || bus.publisher(place.name()).await?.send_with_id(id.to_string(), sent.message()).await;
+        let ack = match self.site.insist(send).await {
+            Ok(ack) => ack,
+            Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
+        };
+
+        if let Some(earlier) = earlier {
+            let is_same = ack.duplicate && earlier.sequence().is_none_or(|sequence| sequence == ack.sequence.0);
+            ensure!(Counts, is_same, "the repetition of {earlier:?} got {ack:?}");
+        } else {
+            self.model.room(place).ids.insert((user, id), sent.number);
+            self.record(place, sent, &Ok(ack.sequence.0))?;
+        }
+        Ok(true)
+    }
+
+    pub async fn put_file(&mut self, user: User, place: Place, bytes: usize) -> Checked<bool> {
+        let bus = self.bus(user);
+        let sent = Sent { file_bytes: Some(bytes), ..self.compose(user, place) };
+        let began = sent.began;
+        let room = self.model.room(place);
+        let fits = match room.keeping {
+            // A message between the parts could push them out.
+            Keeping::Entries(_) if room.has_pending() => return Ok(false),
+            Keeping::Entries(count) => file_parts(bytes) < count,
+            keeping => keeping != Keeping::UntilDone,
+        };
+        let content = file_content(sent.number, bytes);
+        let name = sent.number.to_string();
+        let answer = Box::pin(api!(bus.put_file(place.name(), &name, &content[..]))).await.map(|file| file.sequence.0);
+
+        if answer.as_ref().err().is_none_or(|error| self.site.explains(error, began)) {
+            self.record(place, sent, &answer)?;
+        }
+        let Err(error) = answer else { return Ok(true) };
+        self.judge(place, fits && self.model.may_publish(user, place), began, error).await
+    }
+
+    pub async fn delay(&mut self, user: User, place: Place, delay: Duration) -> Checked<bool> {
+        if !self.has_state(place) || self.model.role(user, place) < Some(Role::Member) {
+            return Ok(false);
+        }
+        let state = self.state(user, place).await?;
+        let mut sent = Sent { is_delayed: true, ..self.compose(user, place) };
+        let began = sent.began;
+        let name = sent.number.to_string();
+        let written =
+            state.schedule(&name, When::after(delay), body_of(sent.number)).header(NUMBER_HEADER, &name).await;
+
+        if written.is_ok() {
+            sent.fate = Fate::Due(began + delay);
+        }
+        self.model.room(place).messages.insert(sent.number, sent);
+        let Err(error) = written else { return Ok(true) };
+        self.judge(place, true, began, error.into()).await
+    }
+
+    /// Stops expecting the delayed messages of users who are no longer members that may publish.
+    pub fn cancel_delayed(&mut self) {
+        for room in self.model.rooms.values_mut() {
+            for sent in room.messages.values_mut().filter(|sent| sent.is_pending()) {
+                sent.promised.retain(|user| room.members.contains_key(user));
+                if room.members.get(&sent.sender) < Some(&Role::Member) {
+                    sent.fate = Fate::Unknown;
+                }
+            }
+        }
+    }
+
+    /// Waits for the delayed messages, and checks that all were published.
+    pub async fn await_delayed(&mut self) -> Checked {
+        for place in self.model.places() {
+            let due = |sent: &Sent| if let Fate::Due(time) = sent.fate { Some(time) } else { None };
+            let Some(last) = self.model.room(place).messages.values().filter_map(due).max() else { continue };
+            sleep(last.saturating_sub(now()) + FIRING_LAG).await;
+            self.audit(place).await?;
+
+            // A room that deletes may have done so before anybody looked.
+            let room = &self.model.rooms[&place];
+            for sent in room.messages.values().filter(|sent| due(sent).is_some() && room.floor == 0) {
+                if !self.model.revoked.contains(&sent.sender) {
+                    ensure!(Kept, self.let_in.contains(&sent.sender), "{sent:?} was never published");
+                    self.known_faults.insert(KnownFault::DelayStaysSuspended);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,127 @@
+//! Values and locks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use unibus_chaos::sim::grpc::SimPlatform;
+use unibus_client::Error;
+use unibus_client::e2e::Refusal;
+use unibus_client::state::{Change, RoomState, StateError};
+
+use crate::coverage::api;
+use crate::route::{Place, Protection, Role, User};
+use crate::verdict::{Checked, KnownFault, ensure};
+use crate::world::World;
+
+const LOCK: &str = "leader";
+/// The shortest time to live, so that a walk sees renewals and expiries.
+const LOCK_TTL: Duration = Duration::from_secs(10);
+
+impl World {
+    /// The state of a room, which a program opens once.
+    pub async fn state(&mut self, user: User, place: Place) -> Result<RoomState<SimPlatform>, Error> {
+        let id = self.model.room(place).id;
+        if let Some(state) = self.program(user).states.get(&id) {
+            return Ok(state.clone());
+        }
+        let bus = self.bus(user);
+        let state = self.site.insist(async || api!(bus.state(place.name())).await).await?;
+        self.program(user).states.insert(id, state.clone());
+        Ok(state)
+    }
+
+    /// Returns whether a room is of a kind that has keys, locks and schedules.
+    pub fn has_state(&self, place: Place) -> bool {
+        !matches!(self.model.rooms[&place].protection, Protection::ForwardSecret | Protection::Signed)
+    }
+
+    pub async fn write_value(&mut self, user: User, place: Place, key: u8, puts: bool) -> Checked<bool> {
+        if !self.has_state(place) {
+            return Ok(false);
+        }
+        let is_plain = self.model.room(place).protection == Protection::Plaintext;
+        let is_allowed =
+            self.model.role(user, place) >= Some(Role::Member) || is_plain && self.model.may_publish(user, place);
+        let state = self.state(user, place).await;
+        let key = format!("key{key}");
+        let value = self.random.next_u64().to_string();
+        let write = async || {
+            let state = state.clone()?;
+            let write = if puts { state.put(&key, value.clone()) } else { state.delete(&key) };
+            Ok(write.await?)
+        };
+        if !self.attempt(place, is_allowed, write).await? {
+            return Ok(false);
+        }
+
+        let values = &mut self.model.room(place).values;
+        values.remove(&key);
+        values.extend(puts.then_some((key, value)));
+        Ok(true)
+    }
+
+    pub async fn read_values(&mut self, user: User, place: Place) -> Checked<bool> {
+        if !self.has_state(place) {
+            return Ok(false);
+        }
+        let state = self.state(user, place).await;
+        let list = async || Ok(state.clone()?.list("").await?);
+        if !self.model.may_read(user, place) {
+            return self.attempt(place, false, list).await;
+        }
+
+        let snapshot = self.site.insist(list).await?;
+        let mut found = BTreeMap::new();
+        for entry in &snapshot.entries {
+            let value = entry.value();
+            if value.as_ref().is_err_and(|why| why.refusal == Refusal::KeyPending) && self.let_in.contains(&user) {
+                self.known_faults.insert(KnownFault::ValuesWithoutKeys);
+                return Ok(true);
+            }
+            ensure!(Access, value.is_ok(), "a member cannot read a value: {value:?}");
+            found.extend(value.map(|value| (entry.name.clone(), String::from_utf8_lossy(value).into_owned())));
+        }
+        let expected = &self.model.rooms[&place].values;
+        ensure!(Kept, found == *expected, "the values are {found:?}, expected {expected:?}");
+
+        let state = state?;
+        let Some(newest) = snapshot.entries.iter().max_by_key(|entry| entry.revision) else { return Ok(true) };
+        let got = self.site.insist(async || Ok(state.get(&newest.name).await?)).await?;
+        ensure!(
+            Kept,
+            got.as_ref().is_some_and(|got| got.revision == newest.revision),
+            "got {got:?}, listed {newest:?}"
+        );
+        let change = self.site.insist(async || Ok(state.watch("").after(newest.revision - 1).next().await?)).await?;
+        let is_next = change.revision() == newest.revision || matches!(change, Change::Snapshot(_));
+        ensure!(Kept, is_next, "a watch shows {change:?} in place of {newest:?}");
+        Ok(true)
+    }
+
+    pub async fn toggle_lock(&mut self, user: User, place: Place) -> Checked<bool> {
+        if let Some((_, lock)) = self.program(user).locks.remove(&place) {
+            // A lock may be lost at any time. What counts is that its holder knows before another one gets it.
+            return Ok(lock.release().await.is_ok());
+        }
+        if !self.has_state(place) || self.model.role(user, place) < Some(Role::Member) {
+            return Ok(false);
+        }
+        let state = self.state(user, place).await?;
+        let acquire = async || match state.lock(LOCK).ttl(LOCK_TTL).wait(Duration::ZERO).await {
+            Err(StateError::LockHeld { .. }) => Ok(None),
+            Err(StateError::LocksPaused { .. }) if self.restores > 0 => Ok(None),
+            acquired => Ok(Some(acquired?)),
+        };
+        let Some(lock) = self.site.insist(acquire).await? else { return Ok(false) };
+
+        for (other, program) in &self.programs {
+            let Some((room, held)) = program.locks.get(&place) else { continue };
+            if !held.remaining().is_zero() {
+                ensure!(Access, *room != state.room_id(), "{other:?} holds the lock too");
+                self.known_faults.insert(KnownFault::LockAfterRecreation);
+            }
+        }
+        self.program(user).locks.insert(place, (state.room_id(), lock));
+        Ok(true)
+    }
+}

@@ -1,0 +1,66 @@
+//! The expectations that a walk checks, and the one list of faults that are known to break them.
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use unibus_client::Error;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rule {
+    /// Acknowledged data stays, until somebody who is entitled to delete it asks for that.
+    Kept,
+    /// A call that answers "nothing happened" has changed nothing.
+    Unchanged,
+    /// Once faults end, every readable job is finished or dead, and no call hangs or fails without a reason.
+    Progress,
+    /// Members read all that they are promised, and nobody reads or changes anything without the right.
+    Access,
+    /// Every count and list equals what can be fetched.
+    Counts,
+    /// No task panics, no node exits, and the rows keep their invariants.
+    Sound,
+}
+
+/// A fault that is not mended yet. A walk that meets one reports it and goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+pub enum KnownFault {
+    /// A deleted or expired job still counts as unacknowledged or dead.
+    DeletedJobCounted,
+    /// A deleted or expired job holds up the later ones with its ordering key.
+    DeletedJobHoldsKey,
+    /// A job from outside the worker's membership holds up the later ones with its ordering key.
+    UnreadableJobHoldsKey,
+    /// All waiting jobs of a consumer share a list, and no new job is delivered while that is full.
+    WaitingJobsHoldAll,
+    /// A room that was created again grants a lock while the holder in the old room still runs.
+    LockAfterRecreation,
+    /// A user who was invited or reinstated cannot read values until another member acts.
+    ValuesWithoutKeys,
+    /// A delayed message that falls due while its sender is revoked is never published.
+    DelayStaysSuspended,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Broken {
+    pub rule: Rule,
+    pub what: String,
+}
+
+pub type Checked<T = ()> = Result<T, Broken>;
+
+impl From<Error> for Broken {
+    #[track_caller]
+    fn from(error: Error) -> Self {
+        Self { rule: Rule::Progress, what: format!("the call at {} failed: {error}", std::panic::Location::caller()) }
+    }
+}
+
+/// Ends the walk unless a condition holds.
+macro_rules! ensure {
+    ($rule:ident, $holds:expr, $($what:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err($crate::verdict::Broken { rule: $crate::verdict::Rule::$rule, what: format!($($what)+) });
+        }
+    };
+}
+pub(crate) use ensure;
