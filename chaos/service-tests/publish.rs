@@ -130,6 +130,7 @@ fn a_range_names_floor_and_head_when_it_is_missed() {
             room: Some(by_subject("ops.range")),
             from_sequence,
             count_max,
+            page: None,
         };
         let found = alice.service.fetch_range(&alice.caller, range(2, 0)).await.unwrap();
         assert_eq!((found.floor, found.head), (0, 3));

@@ -73,8 +73,12 @@ fn below_the_floor_everybody_is_told_floor_and_head() {
         for number in 1..=20u64 {
             alice.publish(&room, number, &[&number.to_string()]).await.unwrap();
         }
-        let fetch =
-            |from_sequence| FetchRangeRequest { room: Some(by_subject("ops.last")), from_sequence, count_max: 100 };
+        let fetch = |from_sequence| FetchRangeRequest {
+            room: Some(by_subject("ops.last")),
+            from_sequence,
+            count_max: 100,
+            page: None,
+        };
         let kept = alice.service.fetch_range(&alice.caller, fetch(16)).await.unwrap();
         assert_eq!((kept.floor, kept.head, kept.deliveries.len()), (16, 20, 5));
         let gone = alice.service.fetch_range(&alice.caller, fetch(15)).await.expect_err("below the floor");
@@ -229,7 +233,8 @@ fn after_its_time_to_live_nobody_gets_a_message() {
         let brief = PublishRequest { ttl_ms: 2_000, ..alice.publish_request(&room, 1, &["brief"]) };
         alice.service.publish(&alice.caller, brief.clone()).await.unwrap();
         let read = async |user: &User| {
-            let range = FetchRangeRequest { room: Some(by_subject("ops.alarms")), from_sequence: 1, count_max: 1 };
+            let range =
+                FetchRangeRequest { room: Some(by_subject("ops.alarms")), from_sequence: 1, count_max: 1, page: None };
             let found = user.service.fetch_range(&user.caller, range).await.unwrap().deliveries;
             let bodies = found.into_iter().filter_map(|delivery| match delivery.entry? {
                 delivery::Entry::Message(message) => Some(String::from_utf8(message.body.to_vec()).unwrap()),

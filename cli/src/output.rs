@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde_json::{Map, Value};
+use unibus_client::Comparison;
 
 use crate::embedded::Embedded;
 use crate::exit::{Failure, Result};
@@ -82,6 +83,16 @@ impl Output {
         if !self.json {
             self.talk(text);
         }
+    }
+
+    /// Warns if `what` was dropped as a duplicate, and may differ from what was first published under its id.
+    pub fn warn_of_duplicate(&self, what: &str, content: Comparison) {
+        let (finding, remedy) = match content {
+            Comparison::Same => return,
+            Comparison::Different => ("different content", "publish it with another --id"),
+            _ => ("content that this device cannot compare", "if it differs, publish it with another --id"),
+        };
+        self.hint(format!("warning: {what} was dropped, because its id was already used for {finding}; {remedy}"));
     }
 
     /// Prints the news that a restore of the cluster has lost entries of a room.

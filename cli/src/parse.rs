@@ -5,11 +5,10 @@ use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
-use unibus_client::{Profiles, Start};
+use unibus_client::{Client, MessageRef, Profiles, RoomKey, Start};
 use unibus_proto::id::GroupId;
 use unibus_proto::input::text::word;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 
@@ -20,16 +19,25 @@ pub enum StartAt {
     Earliest,
     /// At the first message that is stored from now on.
     Latest,
-    /// At this sequence.
-    Sequence(u64),
+    /// At this sequence or position.
+    Message(MessageRef),
 }
 
-impl From<StartAt> for Start {
-    fn from(from: StartAt) -> Self {
-        match from {
-            StartAt::Latest => Self::Latest,
-            StartAt::Earliest => Self::Earliest,
-            StartAt::Sequence(sequence) => Self::Sequence(Sequence(sequence)),
+impl StartAt {
+    /// The start in a room, after checking a position.
+    pub async fn resolve(self, client: &Client, room: impl Into<RoomKey>) -> Result<Start, unibus_client::Error> {
+        match self {
+            Self::Message(message) => client.resolve(room, message).await.map(Start::Sequence),
+            _ => Ok(self.unchecked()),
+        }
+    }
+
+    /// The start, with the bare sequence of a position.
+    pub fn unchecked(self) -> Start {
+        match self {
+            Self::Latest => Start::Latest,
+            Self::Earliest => Start::Earliest,
+            Self::Message(message) => Start::Sequence(message.sequence()),
         }
     }
 }
@@ -91,8 +99,8 @@ pub fn is_plain(name: &str) -> bool {
 pub struct MessagePlace {
     /// The room.
     pub subject: Subject,
-    /// The message's sequence.
-    pub sequence: u64,
+    /// The message's sequence or position.
+    pub sequence: MessageRef,
 }
 
 impl fmt::Display for MessagePlace {
@@ -211,15 +219,14 @@ pub fn size(text: &str) -> Result<usize, String> {
         .ok_or_else(|| format!("found {text:?}, expected a size in bytes, such as 1024, 64KiB or 1MiB"))
 }
 
-/// Parses `earliest`, `latest` or a sequence.
+/// Parses `earliest`, `latest`, a sequence or a position.
 pub fn start_at(text: &str) -> Result<StartAt, String> {
     match text {
         "earliest" => Ok(StartAt::Earliest),
         "latest" => Ok(StartAt::Latest),
-        _ => text
-            .parse()
-            .map(StartAt::Sequence)
-            .map_err(|_| format!("found {text:?}, expected earliest, latest or a sequence number such as 4711")),
+        _ => text.parse().map(StartAt::Message).map_err(|_| {
+            format!("found {text:?}, expected earliest, latest or a sequence such as 4711, or a position")
+        }),
     }
 }
 
@@ -318,7 +325,7 @@ mod tests {
     fn starts() {
         assert_eq!(start_at("earliest"), Ok(StartAt::Earliest));
         assert_eq!(start_at("latest"), Ok(StartAt::Latest));
-        assert_eq!(start_at("0"), Ok(StartAt::Sequence(0)));
+        assert_eq!(start_at("0"), Ok(StartAt::Message(0.into())));
         assert!(start_at("first").unwrap_err().contains("expected earliest, latest or a sequence"));
     }
 

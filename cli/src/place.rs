@@ -1,6 +1,6 @@
 //! A place on a room's timeline, as users name it: by sequence, by time, or by its ends.
 
-use unibus_client::Client;
+use unibus_client::{Client, MessageRef};
 
 use crate::exit::{Failure, Result};
 use crate::output::Output;
@@ -14,8 +14,8 @@ pub enum Place {
     Earliest,
     /// After the newest entry.
     Latest,
-    /// This sequence.
-    Sequence(u64),
+    /// This sequence or position.
+    Message(MessageRef),
     /// The first entry stored at this time or later.
     Time(Moment),
 }
@@ -23,12 +23,12 @@ pub enum Place {
 /// Parses a sequence or a time: a number without a unit is a sequence.
 fn sequence_or_time(text: &str) -> std::result::Result<Place, String> {
     match text.trim().parse() {
-        Ok(sequence) => Ok(Place::Sequence(sequence)),
+        Ok(message) => Ok(Place::Message(message)),
         Err(_) => time::moment(text).map(Place::Time).map_err(|error| format!("{error}, or a sequence such as 4711")),
     }
 }
 
-/// Parses `earliest`, `latest`, a sequence or a time.
+/// Parses `earliest`, `latest`, a sequence, a position or a time.
 pub fn any(text: &str) -> std::result::Result<Place, String> {
     match text.trim() {
         "earliest" => Ok(Place::Earliest),
@@ -54,10 +54,10 @@ mod tests {
 
     #[test]
     fn a_bare_number_is_a_sequence_and_all_else_a_time() {
-        assert_eq!(sequence_or_time("4711"), Ok(Place::Sequence(4711)));
+        assert_eq!(sequence_or_time("4711"), Ok(Place::Message(4711.into())));
         assert_eq!(sequence_or_time("2h"), Ok(Place::Time(Moment::Ago(Duration::from_secs(7_200)))));
         assert!(sequence_or_time("yesterday 14:00").is_ok());
-        assert_eq!((any("latest"), any("7")), (Ok(Place::Latest), Ok(Place::Sequence(7))));
+        assert_eq!((any("latest"), any("7")), (Ok(Place::Latest), Ok(Place::Message(7.into()))));
         assert!(sequence_or_time("all").unwrap_err().contains("or a sequence"));
     }
 }

@@ -307,7 +307,7 @@ fn bad_times_change_nothing(dev: &Dev) {
         ("pub jobs m --at 10m", 2, "use --in"),
         ("pub jobs m --in 1h --at 14:00", 2, "cannot be used with"),
         ("pub jobs m --in 1h --ttl 1m", 2, "cannot be used with"),
-        ("pub jobs m --in 1h --id order-17", 2, "cannot be used with"),
+        ("pub jobs m --in 1h --producer import", 2, "cannot be used with"),
         ("pub jobs --in 1h --lines", 2, "cannot be used with"),
         ("pub jobs - --in 1h </dev/zero", 1, "exceeds the 64 KiB limit"),
     ] {

@@ -105,6 +105,8 @@ func (m *Message) Reply(ctx context.Context, body []byte, options ...PublishOpti
 		if err := m.checkKept(ctx); err != nil {
 			return Ack{}, err
 		}
+		question := &v1.Position{RoomId: []byte(m.room), History: m.history, Sequence: m.Sequence}
+		references = append(references, func(o *publishOptions) { o.replyTo = question })
 		references = append(references, WithHeader(replyToHeader, strconv.FormatUint(m.Sequence, 10)))
 	}
 	return room.Publish(ctx, body, append(references, options...)...)

@@ -11,6 +11,7 @@ import (
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
+	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
 
@@ -55,7 +56,7 @@ func (b *Bus) history(ctx context.Context) (uint64, error) {
 	return listed.GetHistory(), nil
 }
 
-// checkKept fails if a restore has lost the message.
+// checkKept fails if a restore has lost the message. Nodes below feature level 13 make no such check.
 func (m *Message) checkKept(ctx context.Context) error {
 	if history, err := m.bus.history(ctx); err != nil || history == m.history {
 		return err
@@ -71,7 +72,5 @@ func (m *Message) checkKept(ctx context.Context) error {
 
 	const problem = "reply to message %d of %s: the cluster was restored, and has lost the room's entries from " +
 		"sequence %d on, so that sequence may name another message now; nothing was published"
-	lost := fault.New(fault.OutOfRange, problem, m.Sequence, m.Subject, *cut.Sequence)
-	lost.Retry = fault.Never
-	return fault.Advise(lost, "drop the answer, or publish it as a message that is no reply")
+	return publish.LostQuestion(fault.New(fault.OutOfRange, problem, m.Sequence, m.Subject, *cut.Sequence))
 }

@@ -32,6 +32,7 @@ type publishOptions struct {
 	headers []*v1.Header
 	id      *v1.MessageId
 	ttl     time.Duration
+	replyTo *v1.Position
 }
 
 // ID names a message, such as by an order number. A room stores only a user's first message with an id, so the
@@ -100,7 +101,8 @@ func (r *Room) Enqueue(ctx context.Context, body []byte, options ...PublishOptio
 	if err := r.check(body, o); err != nil {
 		return nil, err
 	}
-	return r.enqueue(ctx, &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl})
+	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl, ReplyTo: o.replyTo}
+	return r.enqueue(ctx, m)
 }
 
 func (r *Room) enqueue(ctx context.Context, m *publish.Message) (*Pending, error) {

@@ -83,13 +83,14 @@ func (b *Bus) subscribe(
 ) iter.Seq2[*Message, error] {
 	return func(yield func(*Message, error) bool) {
 		s := &subscription{
-			readOptions: apply(readOptions{start: latest}, options),
-			bus:         b,
-			filter:      filter,
-			only:        only,
-			yield:       yield,
-			next:        map[string]uint64{},
-			subjects:    map[string]string{},
+			readOptions:  apply(readOptions{start: latest}, options),
+			bus:          b,
+			filter:       filter,
+			only:         only,
+			yield:        yield,
+			next:         map[string]uint64{},
+			subjects:     map[string]string{},
+			restoredFrom: map[string]uint64{},
 		}
 		ctx, cancel := b.conn.Bind(ctx)
 		defer cancel(nil)
@@ -118,6 +119,9 @@ type subscription struct {
 	isCaughtUp  bool
 	recent      []ephemeralName
 	earlier     []ephemeralName
+
+	// restoredFrom has the lowest sequence of each room that was read in a history other than 0.
+	restoredFrom map[string]uint64
 
 	backoff transport.Backoff
 	heardAt time.Time
@@ -192,7 +196,15 @@ func (s *subscription) resume(room *Room) error {
 	s.history = &after.history
 	s.next[room.id] = after.sequence + 1
 	s.subjects[room.id] = s.filter
+	// A position does not say where its reader began.
+	s.noteRead(room.id, 1)
 	return nil
+}
+
+func (s *subscription) noteRead(room string, sequence uint64) {
+	if lowest, isKnown := s.restoredFrom[room]; *s.history != 0 && (!isKnown || sequence < lowest) {
+		s.restoredFrom[room] = sequence
+	}
 }
 
 // stream reads from one node.
@@ -211,6 +223,10 @@ func (s *subscription) stream(ctx context.Context) error {
 	}
 	for room, next := range s.next {
 		request.Resume = append(request.Resume, &v1.RoomPosition{RoomId: []byte(room), NextSequence: next})
+		if lowest, isKnown := s.restoredFrom[room]; isKnown {
+			first := &v1.RoomPosition{RoomId: []byte(room), NextSequence: lowest}
+			request.RestoredFrom = append(request.RestoredFrom, first)
+		}
 	}
 	s.earlier = slices.Clone(s.recent)
 
@@ -380,6 +396,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			s.recent = append(s.recent[max(0, len(s.recent)+1-recentMax):], nameOf(delivery))
 		} else {
 			s.next[room] = delivery.Sequence + 1
+			s.noteRead(room, delivery.Sequence)
 		}
 		if m == nil {
 			continue

@@ -1,6 +1,6 @@
 //! The headers with which programs and people hold conversations in a room: threads, replies and reactions.
 //!
-//! They are a convention of clients, which nodes neither check nor use. Like all headers they are not encrypted, but in
+//! They are a convention of clients, which nodes do not read. Like all headers they are not encrypted, but in
 //! an encrypted room a node cannot change them unnoticed.
 //!
 //! ```
@@ -16,11 +16,12 @@
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::Header;
 
-use crate::{Message, Received};
+use crate::{Message, MessageRef, Position, Received};
 
 /// The name of the conversation to which a message belongs.
 pub const THREAD: &str = "unibus-thread";
-/// The sequence of the message in the same room that this one answers, in decimal.
+/// The sequence of the message in the same room that this one answers, in decimal. A publisher also accepts a
+/// [position](Message::replying_at), and sends its sequence.
 pub const REPLY_TO: &str = "unibus-reply-to";
 /// The sequence of the message in the same room to which this one reacts, in decimal. The body is the reaction.
 pub const REACTION_TO: &str = "unibus-reaction-to";
@@ -30,10 +31,24 @@ pub const TO: &str = "unibus-to";
 pub const UNVERIFIED: &str = "unibus-unverified";
 
 impl Message {
-    /// Makes the message a reply to another one of its room, in that message's thread. The reply names a sequence, so
-    /// [check](crate::Unibus::check_kept) that no restore has lost the other message.
+    /// Makes the message a reply to another one of its room, in that message's thread. The reply names a bare
+    /// sequence, so prefer [`replying_at`](Self::replying_at) in a room that stores messages.
     pub fn replying_to(self, other: &Received) -> Self {
         self.in_thread_of(other).header(REPLY_TO, other.sequence.0.to_string())
+    }
+
+    /// Like [`replying_to`](Self::replying_to), for the message that was read at `position`. From feature level 13 on,
+    /// publishing the reply fails with `OUT_OF_RANGE` if a restore has lost that message, or if it is of another room.
+    pub fn replying_at(self, other: &Received, position: Position) -> Self {
+        self.in_thread_of(other).header(REPLY_TO, position.to_string())
+    }
+
+    /// Replaces a position in the header [`REPLY_TO`] with its sequence, and returns the position.
+    pub(crate) fn take_reply_position(&mut self) -> Option<Position> {
+        let header = self.headers.iter_mut().find(|header| header.name == REPLY_TO)?;
+        let MessageRef::Position(position) = header.value.parse().ok()? else { return None };
+        header.value = position.sequence.to_string();
+        Some(position)
     }
 
     /// Makes the message a reaction to another one of its room, in that message's thread.
@@ -57,7 +72,7 @@ impl Received {
 
     /// The message of the same room that this one answers.
     pub fn reply_to(&self) -> Option<Sequence> {
-        self.value_of(REPLY_TO)?.parse().ok().map(Sequence)
+        self.value_of(REPLY_TO)?.parse().ok().map(MessageRef::sequence)
     }
 
     /// The message of the same room to which this one reacts.

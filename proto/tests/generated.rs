@@ -48,6 +48,8 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".unibus.v1.OutgoingMessage.id")
+        .boxed(".unibus.v1.OutgoingMessage.reply_to")
+        .boxed(".unibus.v1.WriteStateRequest.id")
         .boxed(".unibus.v1.RosterEvent.invitation")
         .extern_path(".unibus.v1.DeliveryBatch", "crate::delivery::DeliveryBatch")
         .client_mod_attribute(".", only_grpc)

@@ -153,9 +153,14 @@ fn fields_of_level_7() {
 
 #[test]
 fn rows_of_level_9() {
-    let id = Some(Box::new(v1::MessageId { text: "order-17".into(), room_wide: true, producer_id: vec![1; 8].into() }));
+    let id = Some(Box::new(v1::MessageId {
+        text: "order-17".into(),
+        room_wide: true,
+        producer_id: vec![1; 8].into(),
+        ..Default::default()
+    }));
     check("outgoing-message-id", &v1::OutgoingMessage { id, ..Default::default() });
-    check("row-message-id", &row::MessageIdRow { sequence: 7, digest: Some(9) });
+    check("row-message-id", &row::MessageIdRow { sequence: 7, digest: Some(9), ..Default::default() });
     check("row-id-page", &row::IdPageRow { hashes: ex::id(1), last_ms: ex::AT });
     check("row-room-ids", &row::RoomIdsRow { count: 65, first_page: 2, forgotten_ms: ex::AT, due_ms: ex::AT + 1 });
     check("row-skip-page", &row::SkipPageRow { bits: vec![1, 0, 2, 0], sum: 3, due_ms: ex::AT });

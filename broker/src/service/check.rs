@@ -2,9 +2,7 @@
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RequestId};
-use unibus_proto::limits::{
-    BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, MESSAGE_ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX,
-};
+use unibus_proto::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAGE_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX};
 use unibus_proto::log::reply::Reply;
 use unibus_proto::v1::{OutgoingMessage, PublishRequest, Signed, UserRole};
 
@@ -83,14 +81,12 @@ pub(super) fn publish(request: &PublishRequest) -> Outcome<()> {
              the numbers must fit into 64 bits"
         )));
     }
-    let mut ids = request.messages.iter().filter_map(|message| message.id.as_ref());
-    if let Some(id) = ids.find(|id| !(1..=MESSAGE_ID_BYTES_MAX).contains(&id.text.len()) || id.producer_id.len() > 8) {
-        return Err(Failure::invalid(format!(
-            "message id: found {} bytes of text and {} of producer_id, expected 1 to {MESSAGE_ID_BYTES_MAX}, and none or 8",
-            id.text.len(),
-            id.producer_id.len()
-        )));
+    if !request.find_ids.is_empty() {
+        return Err(Failure::invalid(
+            "find_ids: found beside messages or on a stream; look ids up in a call of their own",
+        ));
     }
+    request.messages.iter().filter_map(|message| message.id.as_deref()).try_for_each(unibus_machine::check_id)?;
     let bytes: usize = request.messages.iter().map(|message| message.body.len() + headers_bytes(message)).sum();
     if bytes > BATCH_BYTES_MAX {
         return Err(Failure::invalid(format!(

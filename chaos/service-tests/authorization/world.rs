@@ -309,7 +309,7 @@ impl World {
             }
             "FetchRange" => {
                 let room = Some(by_subject(&room.subject));
-                FetchRangeRequest { room, from_sequence: 0, count_max: 1 }.encode_to_vec()
+                FetchRangeRequest { room, from_sequence: 0, count_max: 1, page: None }.encode_to_vec()
             }
             _ => panic!("{method}: no request is known for it"),
         }

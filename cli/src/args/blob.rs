@@ -29,6 +29,12 @@ pub enum BlobCommand {
         /// Name under which the file is stored; by default its file name
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
+        /// A message id of your choice: the room stores only the first file with this id
+        ///
+        /// A repeated command uploads nothing, and prints the place of the first file. In a plaintext room, a different
+        /// file with the same id fails with the error ID_REUSED. In an encrypted room it is dropped with a warning.
+        #[arg(long, value_name = "ID", value_parser = super::publish::message_id)]
+        id: Option<String>,
     },
     /// Fetches a file from a room
     ///

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use unibus_client::MessageRef;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{DELIVERIES_MAX, UNACKED_MAX};
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -78,9 +79,9 @@ pub enum ConsumerCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
-        sequences: Vec<u64>,
+        sequences: Vec<MessageRef>,
         /// Deliver the messages that are waiting for a retry now, instead of the dead letters
         #[arg(long)]
         waiting: bool,
@@ -99,9 +100,9 @@ pub enum ConsumerCommand {
         subject: Subject,
         /// The consumer
         name: ConsumerName,
-        /// The first sequence number that is not skipped
+        /// The first sequence or position that is not skipped
         #[arg(long, value_name = "SEQ")]
-        before: u64,
+        before: MessageRef,
     },
     /// Restarts a consumer from another position
     ///
@@ -121,7 +122,7 @@ pub enum ConsumerCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Position at which delivery restarts: a sequence number, a time such as `14:00` or `15m` (15 minutes ago),
+        /// Where delivery restarts: a sequence number, a position, a time such as `14:00` or `15m` (15 minutes ago),
         /// `earliest` (the oldest stored message) or `latest` (new messages only)
         #[arg(long, value_name = "SEQ|TIME|earliest|latest", value_parser = place::any)]
         to: Place,
@@ -203,9 +204,9 @@ pub enum DeadCommand {
         subject: Subject,
         /// The consumer
         name: ConsumerName,
-        /// Sequence number of the message
+        /// Sequence or position of the message
         #[arg(value_name = "SEQ")]
-        sequence: u64,
+        sequence: MessageRef,
     },
     /// Delivers dead letters again
     #[command(
@@ -221,9 +222,9 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
-        sequences: Vec<u64>,
+        sequences: Vec<MessageRef>,
     },
     /// Copies dead letters to another room, and removes them from the consumer
     ///
@@ -243,9 +244,9 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
-        sequences: Vec<u64>,
+        sequences: Vec<MessageRef>,
         /// The destination room
         #[arg(long, value_name = "ROOM")]
         to: Subject,
@@ -264,9 +265,9 @@ pub enum DeadCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Sequence numbers of the messages
+        /// Sequences or positions of the messages
         #[arg(value_name = "SEQ", required_unless_present = "all")]
-        sequences: Vec<u64>,
+        sequences: Vec<MessageRef>,
         /// Drop all dead letters
         #[arg(long, conflicts_with = "sequences")]
         all: bool,
@@ -282,7 +283,7 @@ pub struct ConsumerPutArgs {
     /// The consumer's name: 1 to 64 characters from a-z 0-9 . _ -
     pub name: ConsumerName,
 
-    /// Start position of a new consumer: `earliest`, `latest` or a sequence number [default: latest]
+    /// Start of a new consumer: `earliest`, `latest`, a sequence number or a position [default: latest]
     ///
     /// If the consumer already exists, a sequence number makes it continue at that message, whereas `earliest` and
     /// `latest` leave its position unchanged. A new consumer of a work queue (`--retain work`) starts at the oldest

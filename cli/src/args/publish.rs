@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use unibus_client::ResumePoint;
+use unibus_client::{MessageId, ResumePoint};
 use unibus_proto::subject::Subject;
 
 use super::Once;
@@ -29,7 +29,7 @@ use crate::parse;
 #[command(
     group = clap::ArgGroup::new("later")
         .args(["delay", "at"])
-        .conflicts_with_all(["lines", "from_line", "skip_long", "ttl", "rate", "id", "id_scope", "producer", "resume"]),
+        .conflicts_with_all(["lines", "from_line", "skip_long", "ttl", "rate", "producer", "resume"]),
     before_help = "Examples:
   unibusctl pub ops.dpkg 'hello'
   uptime | unibusctl pub ops.dpkg
@@ -99,8 +99,10 @@ pub struct PubArgs {
     /// A repeated command succeeds and reports the sequence of the first message, on any device of your user. With
     /// --lines, each line gets the id ID/NUMBER, with its line number. A room remembers an id for a day, or for at least
     /// two minutes if it gets more than 250,000 ids in a day. In a plaintext room, a different message with the same id
-    /// fails with the error ID_REUSED. In an encrypted room it is dropped as a duplicate, because the nodes cannot
-    /// compare messages. The nodes can read ids.
+    /// fails with the error ID_REUSED. In an encrypted room it is dropped with a warning. The nodes can read ids.
+    ///
+    /// With --in or --at, the message is scheduled only once, even if it has been published or cancelled since. Such ids
+    /// are separate from those of messages that are published at once.
     #[arg(long, value_name = "ID", conflicts_with_all = ["producer", "resume"], value_parser = message_id)]
     pub id: Option<String>,
 
@@ -134,10 +136,17 @@ pub enum IdScope {
     Room,
 }
 
+impl IdScope {
+    /// An id in a scope, which is the user's by default.
+    pub fn id(scope: Option<Self>, text: &str) -> MessageId {
+        if scope == Some(Self::Room) { MessageId::new(text).room_wide() } else { MessageId::new(text) }
+    }
+}
+
 /// Longest `--id`, which leaves space for a line number.
 const ID_BYTES_MAX: usize = 1_000;
 
-fn message_id(text: &str) -> Result<String, String> {
+pub(super) fn message_id(text: &str) -> Result<String, String> {
     match text.len() {
         1..=ID_BYTES_MAX => Ok(text.into()),
         found => Err(format!("found {found} bytes, expected 1 to {ID_BYTES_MAX}")),

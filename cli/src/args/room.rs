@@ -1,6 +1,7 @@
 //! `room`.
 
 use clap::{Args, Subcommand, ValueEnum};
+use unibus_client::MessageRef;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomRole;
@@ -177,9 +178,9 @@ pub enum RoomCommand {
     Erase {
         /// The room
         subject: Subject,
-        /// The sequence number of the message, as `sub` shows it
+        /// The sequence number or position of the message, as `sub` shows it
         #[arg(value_name = "SEQ")]
-        sequence: u64,
+        sequence: MessageRef,
         #[command(flatten)]
         wipe: WipeArgs,
     },
@@ -197,7 +198,7 @@ pub enum RoomCommand {
     Purge {
         /// The room
         subject: Subject,
-        /// Delete the messages before this sequence number, or before a time such as `14:00` or `7d` (7 days ago).
+        /// Delete the messages before this sequence or position, or before a time such as `14:00` or `7d` (7 days ago).
         /// `latest` deletes all messages
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,

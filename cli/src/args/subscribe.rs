@@ -1,5 +1,6 @@
 //! `sub` and `explain`.
 
+use unibus_client::{MessageRef, Position};
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use crate::parse::{self, StartAt};
@@ -31,14 +32,21 @@ use crate::time::{self, Moment};
   unibusctl sub 'ops.>' --json | jq -r .user",
     after_help = "Next: unibusctl room info SUBJECT"
 )]
-#[command(group = clap::ArgGroup::new("start").args(["from", "since", "last"]))]
+#[command(group = clap::ArgGroup::new("start").args(["from", "after", "since", "last"]))]
 pub struct SubArgs {
     /// The name of a room, or a wildcard filter such as `ops.>`, which selects all matching rooms that you may read
     pub filter: SubjectFilter,
 
-    /// Start position: `earliest`, `latest` or a sequence number
+    /// Start at `earliest`, `latest`, a sequence number or a position
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
+
+    /// Continue after the message with this position, which `--json` prints
+    ///
+    /// If a restore has lost that message, the command warns and continues with the first new one. It fails if the room
+    /// was created again.
+    #[arg(long, value_name = "POSITION")]
+    pub after: Option<Position>,
 
     /// Start with the messages published since this time, according to the nodes' clocks
     ///
@@ -90,8 +98,8 @@ pub struct SubArgs {
 pub struct ExplainArgs {
     /// The room
     pub subject: Subject,
-    /// The message's sequence number, as printed by `sub`
-    pub sequence: u64,
+    /// The message's sequence number or position, as printed by `sub`
+    pub sequence: MessageRef,
 
     /// Explain why this consumer does or does not deliver the message; the exit code is then 0
     #[arg(long, value_name = "NAME")]

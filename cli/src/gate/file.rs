@@ -20,7 +20,8 @@ use super::request::{Options, subject};
 use super::routes::{Answered, object};
 use crate::attachment;
 use crate::parse::{MessagePlace, is_plain};
-use crate::session::During;
+use crate::rooms::once::Key;
+use crate::session::{During, publisher_on};
 
 /// Longest wait for the next bytes of a body.
 const BODY_PATIENCE: Duration = Duration::from_secs(30);
@@ -34,15 +35,16 @@ pub async fn put(
     let room = subject(&room)?;
     let token = gate.authorize(request.headers(), Verb::Publish, &room)?;
     Options::of(request.uri())?.finish("none")?;
-    let key = publish::key(request.headers())?.map(|key| publish::producer_name(&token.name, key));
+    let key = publish::key(request.headers())?.map(|key| Key::from(publish::key_of_token(&token.name, key)));
     let headers = publish::headers(request.headers(), &token.name)?;
     if !is_plain(&name) {
         return Err(Problem::invalid(format!("found the name {name:?}, expected one without directories")));
     }
-    let found = gate.rooms.get(&room).await?;
+    let found = gate.rooms.get_now(&room).await?;
     let step = format!("put {name} into {room}");
-    let (publisher, _) = found.writer(None).await?;
-    let mut writer = found.bus.begin_file(&publisher, &name).await.during(&step)?;
+    let publisher = publisher_on(&found.bus, &room, |publisher| publisher).await?;
+    let writer = found.begin_file(&publisher, &name, key.as_ref(), &headers).await;
+    let mut writer = writer.map_err(|failure| failure.during(&step))?;
     let mut body = request.into_body();
     body.size_hint().exact().map_or(Ok(()), |size| writer.expect_size(size)).during(&step)?;
     let mut size = 0;
@@ -59,26 +61,15 @@ pub async fn put(
         }
     }
 
-    // The shared publisher may have failed during a long upload, and `publish` then replaces it.
-    let mut message = writer.into_message().await.during(&step)?;
-    message.headers.extend(headers);
-    let published = match &key {
-        Some(key) => gate.rooms.publish_once(&room, key, vec![message], None).await,
-        None => found.publish(vec![message], None).await,
-    };
-    let stored = match published {
-        // Each copy of a file has a key of its own, so a plaintext room sees another message under the same id.
-        Err(failure) if key.is_some() && failure.code == ErrorCode::IdReused.as_str() => None,
-        published => Some(published.map_err(|failure| failure.during(&step))?.first),
-    };
+    let stored = found.finish_file(&publisher, writer, key.as_ref()).await.map_err(|failure| failure.during(&step))?;
     let value = json!({
         "subject": room.as_str(),
-        "sequence": stored.map(|ack| ack.sequence.0),
+        "sequence": Some(stored.first.sequence.0).filter(|sequence| *sequence > 0),
         "name": name,
         "size": size,
-        "duplicate": stored.is_none_or(|ack| ack.duplicate),
+        "duplicate": stored.first.duplicate,
     });
-    Ok(object("file", value))
+    Ok(object("file", stored.with_content(value)))
 }
 
 /// Reads a file.
@@ -89,7 +80,8 @@ pub async fn get(
 ) -> Answered {
     let subject = subject(&room)?;
     gate.authorize(request.headers(), Verb::Subscribe, &subject)?;
-    let sequence = place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence")))?;
+    let sequence =
+        place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence or a position")))?;
     let room = gate.rooms.get(&subject).await?;
     let place = MessagePlace { subject, sequence };
     let step = format!("get the file {place}");
@@ -100,7 +92,7 @@ pub async fn get(
             format!("{step}: the room has no file at that sequence"),
         )
     };
-    let found = match room.bus.read_one(place.subject.as_str(), sequence).await {
+    let found = match room.bus.reader().read_at(place.subject.as_str(), sequence).await {
         Ok(Entry::Message(found)) => found,
         Ok(_) => return Err(none()),
         Err(error) if error.code == ErrorCode::OutOfRange => return Err(none()),

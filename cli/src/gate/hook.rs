@@ -11,10 +11,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use percent_encoding::percent_decode;
-use ring::digest;
+use ring::{digest, hmac};
 use serde::Deserialize;
 use serde_json::json;
-use unibus_client::{Ack, Message, in_same_trace};
+use unibus_client::{Message, in_same_trace};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::{BODY_BYTES_MAX, FILE_PART_BYTES};
 use unibus_proto::subject::Subject;
@@ -23,12 +23,14 @@ use unibus_proto::v1::{Header, RoomRetention};
 use super::Gate;
 use super::config;
 use super::problem::Problem;
-use super::publish::{VIA, producer_name};
+use super::publish::{VIA, key_of_token};
 use super::request::{BODY_BYTES_PER_SECOND_MIN, Held, credential, misconfigured, unquoted};
 use super::routes::{Answered, object};
 use super::secret::{Secret, standard_content};
 use crate::exit::Failure;
-use crate::session::During;
+use crate::rooms::once::Key;
+use crate::rooms::writer::Published;
+use crate::session::{During, publisher_on};
 use crate::time::{human, now_ms, rfc3339};
 
 /// Largest delivery, in bytes. GitHub sends up to 25 MB.
@@ -223,7 +225,7 @@ fn form_value(form: &[u8]) -> Vec<u8> {
 /// A genuine delivery on its way to the room.
 struct Delivery {
     room: Subject,
-    key: Option<String>,
+    key: Option<Key>,
     headers: Vec<Header>,
     payload: Payload,
     _memory: Held,
@@ -242,7 +244,7 @@ pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, reque
     // GitHub hangs up after 10 s and never repeats a delivery, so storing must not end with the connection.
     let storing = tokio::spawn(in_same_trace(async move {
         let stored = store(&gate, delivery).await.map_err(|failure| refuse(&gate, &name, failure.into()))?;
-        gate.metrics.count_delivery(&name, if stored.is_none_or(|ack| ack.duplicate) { "duplicate" } else { "stored" });
+        gate.metrics.count_delivery(&name, if stored.first.duplicate { "duplicate" } else { "stored" });
         Ok::<_, Problem>(stored)
     }));
     let Ok(Ok(stored)) = tokio::time::timeout(limit, storing).await else {
@@ -252,11 +254,11 @@ pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, reque
     let stored = stored?;
     let value = json!({
         "subject": subject.as_str(),
-        "sequence": stored.map(|ack| ack.sequence.0).filter(|sequence| *sequence > 0),
-        "time": rfc3339(stored.map_or_else(now_ms, |ack| ack.time_ms)),
-        "duplicate": stored.is_none_or(|ack| ack.duplicate),
+        "sequence": Some(stored.first.sequence.0).filter(|sequence| *sequence > 0),
+        "time": rfc3339(stored.first.time_ms),
+        "duplicate": stored.first.duplicate,
     });
-    Ok(object("stored", value))
+    Ok(object("stored", stored.with_content(value)))
 }
 
 /// Logs and counts a delivery that was not stored.
@@ -296,7 +298,15 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
     let payload = sender.open(headers, &held.bytes, now_ms());
     let payload = payload.ok_or_else(|| refused("the signature does not match, or is too old"))?;
     let via = format!("hook/{name}");
-    let key = sender.key(hook.deduplicate, headers, &payload.body).map(|key| producer_name(&via, &key));
+    let key_under = |secret| {
+        let key = Sender { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
+        key.map(|key| key_of_token(&via, &key))
+    };
+    // Other gates share the hook's secret, and the device's secret outlasts a change of it.
+    let own = device_secret(gate);
+    let alias = key_under(&own).filter(|_| hook.deduplicate != Deduplicate::Id);
+    let alias = alias.map(|alias| hex::encode(own.sign(alias.as_bytes()))).unwrap_or_default();
+    let key = key_under(secret).map(|name| Key { name, alias });
     let event =
         get(headers, &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"]);
     let named = [(VIA, Some(via)), ("event", event.map(cut)), ("content-type", payload.content_type.clone())];
@@ -304,36 +314,37 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
     Ok(Delivery { room: hook.room.clone(), key, headers: named.collect(), payload, _memory: held })
 }
 
-/// Stores a delivery, as a file if it is too large for a message. `None` stands for a duplicate at an unknown place.
-async fn store(gate: &Gate, delivery: Delivery) -> Result<Option<Ack>, Failure> {
-    let Payload { body, content_type } = &delivery.payload;
-    let room = gate.rooms.get(&delivery.room).await?;
-    let is_file = body.len() > BODY_BYTES_MAX;
-    let mut message = if is_file {
-        let is_json = content_type.as_ref().is_some_and(|kind| kind.starts_with(JSON));
-        let name = if is_json { "delivery.json" } else { "delivery" };
-        let step = format!("store {} bytes as a file in {}", body.len(), room.subject);
-        let retention = room.bus.room_by_id(room.id).await.during(&step)?.policy.and_then(|policy| policy.retention);
-        check_fits(body.len() as u64, retention.unwrap_or_default()).map_err(|failure| failure.during(&step))?;
-        let (publisher, _) = room.writer(None).await?;
-        let mut writer = room.bus.begin_file(&publisher, name).await.during(&step)?;
-        writer.expect_size(body.len() as u64).during(&step)?;
-        writer.write(body).await.during(&step)?;
-        writer.into_message().await.during(&step)?
-    } else {
-        Message::new(body.clone())
-    };
-    message.headers.extend(delivery.headers.iter().cloned());
+/// A secret that only gates with this gate's identity have.
+fn device_secret(gate: &Gate) -> Secret {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, gate.bus.identity().device_key.as_bytes());
+    hex::encode(hmac::sign(&key, b"unibus/hook-deliveries/v1")).as_str().into()
+}
 
-    let published = match delivery.key.as_ref().filter(|_| room.is_stored) {
-        Some(key) => gate.rooms.publish_once(&room.subject, key, vec![message], None).await,
-        None => room.publish(vec![message], None).await,
-    };
-    match published {
-        // Each copy of a file has a key of its own, so a plaintext room sees another message under the same id.
-        Err(failure) if is_file && failure.code == ErrorCode::IdReused.as_str() => Ok(None),
-        published => Ok(Some(published?.first)),
+/// Stores a delivery, as a file if it is too large for a message.
+async fn store(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
+    let Payload { body, content_type } = &delivery.payload;
+    let is_file = body.len() > BODY_BYTES_MAX;
+    let room = if is_file { gate.rooms.get_now(&delivery.room).await? } else { gate.rooms.get(&delivery.room).await? };
+    let key = delivery.key.as_ref().filter(|_| room.is_stored);
+    if !is_file {
+        let message = vec![Message { headers: delivery.headers.clone(), body: body.clone() }];
+        return match key {
+            Some(key) => gate.rooms.publish_once(&room.subject, key, message, None).await,
+            None => room.publish(message, None).await,
+        };
     }
+
+    let is_json = content_type.as_ref().is_some_and(|kind| kind.starts_with(JSON));
+    let name = if is_json { "delivery.json" } else { "delivery" };
+    let step = format!("store {} bytes as a file in {}", body.len(), room.subject);
+    let during = |failure: Failure| failure.during(&step);
+    let publisher = publisher_on(&room.bus, &room.subject, |publisher| publisher).await?;
+    let retention = publisher.room().policy.and_then(|policy| policy.retention);
+    check_fits(body.len() as u64, retention.unwrap_or_default()).map_err(during)?;
+    let mut writer = room.begin_file(&publisher, name, key, &delivery.headers).await.map_err(during)?;
+    writer.expect_size(body.len() as u64).during(&step)?;
+    writer.write(body).await.during(&step)?;
+    room.finish_file(&publisher, writer, key).await.map_err(during)
 }
 
 /// Refuses a file whose first parts the room's retention would delete while the last ones are stored.

@@ -54,9 +54,9 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     let bodies = if is_lines { lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
-    let Published { first, last } = match key {
+    let published @ Published { first, last, .. } = match key {
         None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await?,
-        Some(key) => gate.rooms.publish_once(&room, &producer_name(&token.name, key), messages, ttl).await?,
+        Some(key) => gate.rooms.publish_once(&room, &key_of_token(&token.name, key).into(), messages, ttl).await?,
     };
     let sequence = |ack: &Ack| (ack.sequence.0 > 0).then_some(ack.sequence.0);
     let mut value = json!({
@@ -72,7 +72,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     if let Some(nodes) = first.sent_to {
         value["sent_to"] = nodes.into();
     }
-    Ok(object("stored", value))
+    Ok(object("stored", published.with_content(value)))
 }
 
 /// The idempotency key of a request.
@@ -135,8 +135,8 @@ fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
     Ok(lines.into_iter().map(|line| body.slice_ref(line.strip_suffix(b"\r").unwrap_or(line))).collect())
 }
 
-/// The producer's name for a key. Keys of different tokens are independent.
-pub fn producer_name(token: &str, key: &str) -> String {
+/// The name of a token's key in the room. Keys of different tokens are independent.
+pub fn key_of_token(token: &str, key: &str) -> String {
     format!("gate/{token}/{key}")
 }
 

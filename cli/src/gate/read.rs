@@ -11,6 +11,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use unibus_client::{Error, MessageRef, PageStart, Position, Start};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -20,9 +21,10 @@ use super::config::{Token, Verb};
 use super::problem::Problem;
 use super::request::{Options, subject};
 use super::routes::{Answered, json};
+use crate::exit::Failure;
 use crate::parse::{self, StartAt};
 use crate::rooms::entry::Entry;
-use crate::rooms::room::{IfDeleted, Page, Room};
+use crate::rooms::room::{Page, Room};
 use crate::rooms::tail::Follower;
 use crate::session::During;
 
@@ -43,6 +45,45 @@ pub const EVENTS_HEAD: [(&str, &str); 3] =
 /// The header that names the last event that a reader has seen.
 pub const LAST_EVENT: &str = "last-event-id";
 
+/// The form of event ids.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ids {
+    Sequence,
+    Position,
+}
+
+impl Ids {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "sequence" => Ok(Self::Sequence),
+            "position" => Ok(Self::Position),
+            _ => Err(format!("found {text:?}, expected position or sequence")),
+        }
+    }
+
+    /// The id with which a reader resumes at `next`.
+    fn before(self, next: Position) -> MessageRef {
+        match self {
+            Self::Sequence => MessageRef::Sequence(next.previous().sequence),
+            Self::Position => next.previous().into(),
+        }
+    }
+
+    fn event(self, entry: &Entry) -> Bytes {
+        match self {
+            Self::Sequence => entry.event.clone(),
+            Self::Position => entry.event_with_position(),
+        }
+    }
+}
+
+/// A start that the nodes have refused.
+struct RefusedStart {
+    problem: Problem,
+    /// The position at which the reader misses nothing, after a restore or in a new room.
+    restart: Option<Position>,
+}
+
 /// Reads a room.
 pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> Answered {
     let (parts, _) = request.into_parts();
@@ -55,148 +96,153 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     let wait = options.take("wait", parse::duration)?;
     let history = options.number("history", 0..=u64::MAX)?;
     let room_id = options.take("room_id", |text| text.parse::<RoomId>().map_err(|error| error.to_string()))?;
-    options.finish("from, history, last, limit, room_id, wait")?;
+    let ids = options.take("ids", Ids::parse)?;
+    options.finish("from, history, ids, last, limit, room_id, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
-    let room = gate.rooms.get(&room).await?;
-    if room_id.is_some_and(|id| id != room.id) && matches!(from, Some(StartAt::Sequence(next)) if next > FIRST) {
-        return Err(other_room(&room));
-    }
-    if let (Some(StartAt::Sequence(from)), Some(history)) = (from, history)
-        && let Some((_, problem)) = cut_before(&room, from, history).await?
-    {
-        return Err(problem);
-    }
-    let from = match last {
-        Some(count) => Some(StartAt::Sequence(room.place_of_last(count).await?)),
-        None => from,
-    };
-    let deleted = if last.is_some() { IfDeleted::Skip } else { IfDeleted::Fail };
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    if accepts.contains(EVENTS) {
-        let resumed = last_event(&parts.headers)?;
-        if let Some(next) = resumed
-            && let Some((cut, problem)) = cut_before_event(&room, next).await?
-        {
-            return Ok((EVENTS_HEAD, error_event(&problem, Some(cut))).into_response());
+    let wants_events = accepts.contains(EVENTS);
+    let resumed = if wants_events { last_event(&parts.headers)? } else { None };
+    let ids =
+        ids.unwrap_or(if matches!(resumed, Some(MessageRef::Position(_))) { Ids::Position } else { Ids::Sequence });
+    let room = match ids {
+        Ids::Position => gate.rooms.get_now(&room).await?,
+        Ids::Sequence => gate.rooms.get(&room).await?,
+    };
+
+    let start = match (resumed, last, from) {
+        _ if !room.is_stored => PageStart::From(Start::Latest),
+        (Some(id), ..) => start_after_event(&room, id),
+        (_, Some(count), _) => {
+            let first = room.bus.client().first_of_last(room.id, count).await;
+            PageStart::FromKept(first.during(format!("read {}", room.subject))?.unwrap_or_default())
         }
-        let from = resumed.map(StartAt::Sequence).or(from).unwrap_or(StartAt::Latest);
-        let next = place(&room, from).await?;
-        let follower = room.follow(next, if resumed.is_some() { IfDeleted::Fail } else { deleted }).await?;
-        let first = if next == Some(0) { room.floor().await? } else { follower.position() };
-        return Ok(events(Reader { gate, token, room, follower, ready: VecDeque::new(), is_over: false }, first));
+        (.., Some(StartAt::Message(MessageRef::Sequence(sequence)))) if room_id.is_some() || history.is_some() => {
+            start_at(
+                Position::new(room_id.unwrap_or(room.id), history.unwrap_or(room.known_history()), sequence).into(),
+            )
+        }
+        (.., Some(StartAt::Message(first))) => start_at(first),
+        (.., Some(StartAt::Latest)) => PageStart::From(Start::Latest),
+        (.., None) if wants_events => PageStart::From(Start::Latest),
+        (.., Some(StartAt::Earliest) | None) => start_at(0.into()),
+    };
+    if wants_events {
+        let from = match check_start(&gate, &room, start).await {
+            Err(RefusedStart { problem, restart: Some(restart) }) if resumed.is_some() => {
+                return Ok((EVENTS_HEAD, error_event(&problem, Some(ids.before(restart)))).into_response());
+            }
+            from => from.map_err(|refused| refused.problem)?,
+        };
+        let follower = room.follow(from, matches!(start, PageStart::FromKept(_))).await?;
+        return Ok(events(Reader { gate, token, room, follower, ids, ready: VecDeque::new(), is_over: false }));
     }
+
     let wait = wait.unwrap_or_default().min(WAIT_MAX);
-    let limit = limit.unwrap_or(LIMIT) as usize;
-    let page = range(&gate, &room, from.unwrap_or(StartAt::Earliest), deleted, limit, wait).await?;
+    let page = range(&gate, &room, start, limit.unwrap_or(LIMIT) as usize, wait).await?;
     // The token may have been withdrawn during the wait.
     gate.authorize(&parts.headers, Verb::Subscribe, &room.subject)?;
-    Ok(page)
+    Ok(json(render(&room, &page)))
 }
 
-/// The room's cut and its explanation, if a position of an earlier history lies behind it.
-async fn cut_before(room: &Room, from: u64, history: u64) -> Result<Option<(u64, Problem)>, Problem> {
-    let step = format!("read {}", room.subject);
-    let cut = room.bus.client().find_cut(room.id, history).await.during(&step)?;
-    let Some(Sequence(cut)) = cut.filter(|cut| cut.0 < from) else { return Ok(None) };
-    let current = room.bus.room_by_id(room.id).await.during(&step)?.history;
-    let message = format!(
-        "{step}: the cluster was restored, and has lost the entries from sequence {cut} on; new entries get those \
-         sequences again, so continue with from={cut}&history={current}"
-    );
-    Ok(Some((cut, Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)))))
-}
-
-/// Like [`cut_before`], for a position that does not name its timeline. If in doubt, a reader gets messages twice.
-async fn cut_before_event(room: &Room, next: u64) -> Result<Option<(u64, Problem)>, Problem> {
-    let Some(earlier) = room.earlier_timeline_at(next).filter(|_| next > FIRST) else { return Ok(None) };
-    if earlier.room == room.id {
-        return cut_before(room, next, earlier.history).await;
+/// The start at a sequence or position. Sequence 0 stands for the earliest message.
+fn start_at(first: MessageRef) -> PageStart {
+    match first.sequence() {
+        Sequence(0) => PageStart::FromKept(Sequence(0)),
+        // A reader that has seen no message misses none in any room or history.
+        Sequence(FIRST) => PageStart::From(Start::Sequence(Sequence(FIRST))),
+        _ => first.into(),
     }
-    Ok(Some((FIRST, other_room(room))))
 }
 
-/// Explains that a position belongs to an earlier room with the same subject.
-fn other_room(room: &Room) -> Problem {
-    let message = format!(
-        "read {}: the subject stands for another room now, whose sequences begin again, so continue with from={FIRST}",
-        room.subject
-    );
-    Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message))
+/// The start after an event. A number that may be of an earlier timeline counts as such, so its reader may get messages twice.
+fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
+    if let MessageRef::Position(position) = id {
+        return start_at(position.next().into());
+    }
+    let next = id.sequence().0.saturating_add(1);
+    start_at(match room.earlier_timeline_at(next) {
+        Some(earlier) => Position::new(earlier.room, earlier.history, Sequence(next)).into(),
+        None => next.into(),
+    })
 }
 
-/// The sequence after the last event that a reader has seen.
-fn last_event(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
+/// The id of the last event that a reader has seen.
+fn last_event(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
     let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
-    let id = id.to_str().ok().and_then(|id| id.parse::<u64>().ok());
-    let problem = || {
+    id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
         Problem::invalid(format!(
-            "the {LAST_EVENT} header is invalid: expected a number, the id of the last event that you received"
+            "the {LAST_EVENT} header is invalid: expected a number or a position, the id of the last event that you received"
         ))
-    };
-    Ok(Some(id.ok_or_else(problem)?.saturating_add(1)))
+    })
 }
 
-/// The sequence that a start stands for; `None` for new messages only.
-async fn place(room: &Room, from: StartAt) -> Result<Option<u64>, Problem> {
-    match from {
-        StartAt::Latest => Ok(None),
-        StartAt::Earliest => Ok(Some(0)),
-        StartAt::Sequence(_) if !room.is_stored => Ok(None),
-        StartAt::Sequence(sequence) => {
-            let head = room.head().await?;
-            if sequence > head + 1 {
-                let message = format!(
-                    "read {}: cannot start at sequence {sequence}, because the room's highest sequence is {head}",
-                    room.subject
-                );
-                return Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::OutOfRange, message)));
-            }
-            Ok(Some(sequence))
+/// The position at which a stream begins; `None` for new messages only.
+async fn check_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
+    if start == PageStart::From(Start::Latest) {
+        return Ok(None);
+    }
+    match (room.page(start, 0).await, start.unchecked()) {
+        (Ok(page), _) => Ok(Some(page.next)),
+        // The gate may still hold the deleted messages. Otherwise the stream reports the gap in an event.
+        (Err(Error { range: Some((floor, _)), .. }), Start::Sequence(Sequence(first))) if first < floor => {
+            Ok(Some(room.position(first)))
         }
+        (Err(error), _) => Err(explain(gate, room, start, error).await),
     }
 }
 
-async fn range(
-    gate: &Gate,
-    room: &Arc<Room>,
-    from: StartAt,
-    deleted: IfDeleted,
-    limit: usize,
-    wait: Duration,
-) -> Answered {
-    let history = room.known_history();
-    let next = place(room, from).await?;
-    let stored = match next {
-        Some(next) if room.is_stored && (next == 0 || next <= room.head().await?) => {
-            Some(room.history(next, deleted, limit).await?)
-        }
-        _ => None,
+/// Translates the nodes' refusal of a position into the parameters with which a reader continues.
+async fn explain(gate: &Gate, room: &Room, start: PageStart, error: Error) -> RefusedStart {
+    let step = format!("read {}", room.subject);
+    let is_other_room = error.code == ErrorCode::RoomClosed && matches!(start, PageStart::FromPosition(_));
+    if !is_other_room && error.cut().is_none() {
+        return RefusedStart { problem: Failure::from(error).during(step).into(), restart: None };
+    }
+    let restart = match gate.rooms.get_now(&room.subject).await {
+        Ok(current) => current.position(error.cut().map_or(FIRST, |cut| cut.0)),
+        Err(failure) => return RefusedStart { problem: failure.into(), restart: None },
     };
-    let page = match stored {
-        Some(page) if !page.entries.is_empty() || wait.is_zero() => page,
-        _ if wait.is_zero() => {
-            let next = if let Some(next) = next { next } else { room.head().await? + 1 };
-            Page { entries: Vec::new(), next }
-        }
-        stored => {
-            let mut follower = room.follow(stored.map(|page| page.next).or(next), deleted).await?;
-            let mut entries = tokio::select! {
-                entries = follower.next() => entries?,
-                () = tokio::time::sleep(wait) => Vec::new(),
-                () = gate.stop.wanted() => Vec::new(),
-            };
-            entries.truncate(limit);
-            let next = entries.last().map_or(follower.position(), |entry| entry.place + 1);
-            Page { entries, next }
-        }
+
+    let Position { history, sequence, .. } = restart;
+    let message = match is_other_room {
+        true => format!(
+            "{step}: the subject stands for another room now, whose sequences begin again, so continue with from={FIRST}"
+        ),
+        false => format!(
+            "{step}: the cluster was restored, and has lost the entries from sequence {sequence} on; new entries get those \
+             sequences again, so continue with from={sequence}&history={history}"
+        ),
     };
-    Ok(json(render(room, &page, history)))
+    RefusedStart { problem: Failure::of_code(ErrorCode::OutOfRange, message).into(), restart: Some(restart) }
+}
+
+/// Reads a page, and waits for a message if it is empty.
+async fn range(gate: &Gate, room: &Arc<Room>, start: PageStart, limit: usize, wait: Duration) -> Result<Page, Problem> {
+    let stored = match room.is_stored {
+        true => room.page(start, limit).await,
+        false => Ok(Page { entries: Vec::new(), next: room.position(0) }),
+    };
+    let from = match stored {
+        Ok(page) if !page.entries.is_empty() || wait.is_zero() => return Ok(page),
+        Ok(page) => page.next,
+        Err(error) => return Err(explain(gate, room, start, error).await.problem),
+    };
+
+    let mut follower = room.follow(Some(from), matches!(start, PageStart::FromKept(_))).await?;
+    let mut entries = tokio::select! {
+        entries = follower.next() => entries?,
+        () = tokio::time::sleep(wait) => Vec::new(),
+        () = gate.stop.wanted() => Vec::new(),
+    };
+    entries.truncate(limit);
+    let next = entries.last().and_then(|entry| entry.position).map_or(follower.position(), Position::next);
+    Ok(Page { entries, next })
 }
 
 /// The messages as one JSON object.
-fn render(room: &Room, page: &Page, history: u64) -> Vec<u8> {
+fn render(room: &Room, page: &Page) -> Vec<u8> {
     let size: usize = page.entries.iter().map(|entry| entry.json().len() + 1).sum();
     let mut text = Vec::with_capacity(size + 256);
     text.extend_from_slice(
@@ -207,8 +253,13 @@ fn render(room: &Room, page: &Page, history: u64) -> Vec<u8> {
         text.extend_from_slice(if at > 0 { b"," } else { b"" });
         text.extend_from_slice(entry.json());
     }
-    let next = if room.is_stored { page.next.to_string() } else { "null".into() };
-    let end = format!("],\"room_id\":\"{}\",\"history\":{history},\"next\":{next}}}\n", room.id);
+    let Position { room_id, history, sequence, .. } = page.next;
+    let (position, next) = match room.is_stored {
+        true => (format!("\"{}\"", page.next), sequence.to_string()),
+        false => ("null".into(), "null".into()),
+    };
+    let end =
+        format!("],\"next_position\":{position},\"room_id\":\"{room_id}\",\"history\":{history},\"next\":{next}}}\n");
     text.extend_from_slice(end.as_bytes());
     text
 }
@@ -219,6 +270,7 @@ struct Reader {
     token: Token,
     room: Arc<Room>,
     follower: Follower,
+    ids: Ids,
     /// Shared with all other readers, so a slow one holds no copies.
     ready: VecDeque<Arc<Entry>>,
     is_over: bool,
@@ -231,7 +283,7 @@ impl Reader {
             return None;
         }
         if let Some(entry) = self.ready.pop_front() {
-            return Some(entry.event.clone());
+            return Some(self.ids.event(&entry));
         }
         let found = tokio::select! {
             found = self.follower.next() => found,
@@ -242,12 +294,12 @@ impl Reader {
         match found {
             Ok(entries) => {
                 self.ready.extend(entries);
-                let next = self.ready.pop_front().map(|entry| entry.event.clone());
+                let next = self.ready.pop_front().map(|entry| self.ids.event(&entry));
                 Some(next.unwrap_or_else(|| Bytes::from_static(b":\n\n")))
             }
             Err(problem) => {
                 self.is_over = true;
-                Some(error_event(&problem, self.follower.cut()))
+                Some(error_event(&problem, self.follower.cut().map(|cut| self.ids.before(cut))))
             }
         }
     }
@@ -261,19 +313,19 @@ impl Reader {
         }
         let message =
             format!("subscribe {}: token {:?} does not allow it any more", self.room.subject, self.token.name);
-        Err(Problem::from(crate::exit::Failure::of_code(ErrorCode::Forbidden, message)))
+        Err(Problem::from(Failure::of_code(ErrorCode::Forbidden, message)))
     }
 }
 
 /// The event that ends a stream. A browser reconnects with its id, and so continues at the cut of a restore.
-pub fn error_event(problem: &Problem, cut: Option<u64>) -> Bytes {
-    let id = cut.map(|cut| format!("id: {}\n", cut.saturating_sub(1))).unwrap_or_default();
+pub fn error_event(problem: &Problem, id: Option<MessageRef>) -> Bytes {
+    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
 }
 
-fn events(reader: Reader, first: u64) -> axum::response::Response {
+fn events(reader: Reader) -> axum::response::Response {
     // A reader that is disconnected before its first message resumes from this id.
-    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", first.saturating_sub(1)));
+    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", reader.ids.before(reader.follower.position())));
     let start = stream::iter(start.map(|start| Ok(Bytes::from(start))));
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;

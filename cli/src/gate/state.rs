@@ -71,7 +71,7 @@ impl Call {
     fn authorize_write(&self, right: Right) -> Result<Token, Problem> {
         let token = self.authorize(right)?;
         if publish::key(&self.headers)?.is_some() {
-            let problem = Problem::invalid("keys, locks and schedules take no Idempotency-Key header");
+            let problem = Problem::invalid("keys, locks and deletions take no Idempotency-Key header");
             return Err(problem.remedy("leave it out; If-Match makes the write of a key or a schedule safe to repeat"));
         }
         Ok(token)
@@ -122,7 +122,11 @@ impl Call {
 
     /// The answer to a put, with the entry's deadline in the field `due`.
     fn written(&self, thing: &str, due: &str, (status, written): (StatusCode, Written)) -> Response {
-        let value = json!({ "revision": written.revision, due: written.due_ms.map(rfc3339) });
+        let mut value = json!({ "revision": written.revision, due: written.due_ms.map(rfc3339) });
+        if let Some(content) = written.duplicate {
+            value["duplicate"] = true.into();
+            value["content"] = content.as_str().into();
+        }
         (status, [(header::ETAG, etag(written.revision))], self.answer(thing, value)).into_response()
     }
 
@@ -206,7 +210,8 @@ pub async fn delete_key(Parts(call, mut options, _): Parts) -> Answered {
 
 /// Has the cluster publish the body later, once or repeatedly.
 pub async fn put_schedule(Parts(call, mut options, body): Parts) -> Answered {
-    let token = call.authorize_write(Right::Schedules)?;
+    let token = call.authorize(Right::Schedules)?;
+    let key = publish::key(&call.headers)?.map(|key| publish::key_of_token(&token.name, key));
     call.gate.authorize(&call.headers, Verb::Publish, &call.room)?;
     let text = |text: &str| Ok(text.to_owned());
     let timing = Timing {
@@ -224,6 +229,7 @@ pub async fn put_schedule(Parts(call, mut options, body): Parts) -> Answered {
 
     let put = |state: &RoomState| {
         let put = fenced(state.schedule(&call.name, when.clone(), body.bytes.clone()), fence.as_ref());
+        let put = key.clone().into_iter().fold(put, Write::id);
         headers.iter().fold(put, |put, header| put.header(&header.name, &header.value))
     };
     Ok(call.written("schedule", "next", call.write(put).await?))

@@ -8,11 +8,10 @@ use std::time::Duration;
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::{Number, Value, json};
-use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, Start};
+use serde_json::{Value, json};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, MessageRef};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
@@ -22,7 +21,7 @@ use super::problem::Problem;
 use super::request::{Options, subject};
 use super::routes::{Answered, object};
 use crate::parse::{self, StartAt};
-use crate::rooms::entry::describe;
+use crate::rooms::entry::{describe, describe_at};
 use crate::rooms::room::Room;
 use crate::session::During;
 
@@ -70,8 +69,11 @@ pub async fn put(
     let from = options.take("from", parse::start_at)?;
     options.finish("from")?;
     let room = gate.rooms.get_now(&room).await?;
-    let moves = matches!(from, Some(StartAt::Sequence(_)));
-    let start = from.map(Start::from);
+    let moves = matches!(from, Some(StartAt::Message(_)));
+    let start = match from {
+        Some(from) => Some(from.resolve(room.bus.client(), room.id).await.during(format!("put consumer {name}"))?),
+        None => None,
+    };
     let put = room.bus.change_consumer(room.id, name.as_str(), ConsumerSettings::default(), start, moves);
     let (consumer, created) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
     Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": created })))
@@ -123,23 +125,32 @@ fn timeline(room: &Room) -> String {
 
 /// The JSON form of a job: its message, with the number of deliveries.
 fn describe_job(job: &Job) -> Value {
-    let mut value = describe(&job.message, None);
+    let mut value = describe_at(&job.message, Some(job.position), None);
     value["deliveries"] = job.deliveries.into();
     value
 }
 
-/// A sequence in JSON, where `12.0` is an integer too.
+/// A job in JSON: its position, or its sequence, where `12.0` is an integer too.
 #[derive(Clone, Copy, Deserialize)]
-#[serde(try_from = "Number")]
-struct Whole(Sequence);
+#[serde(try_from = "Value")]
+struct JobRef(MessageRef);
 
-impl TryFrom<Number> for Whole {
+impl TryFrom<Value> for JobRef {
     type Error = String;
 
-    fn try_from(number: Number) -> Result<Self, String> {
-        let whole = number.as_f64().filter(|float| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float));
-        let sequence = number.as_u64().or(whole.map(|whole| whole as u64));
-        sequence.map(|sequence| Self(Sequence(sequence))).ok_or_else(|| format!("found {number}, expected a sequence"))
+    fn try_from(value: Value) -> Result<Self, String> {
+        let whole = value.as_f64().filter(|float| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float));
+        let sequence = value.as_u64().or(whole.map(|whole| whole as u64)).map(MessageRef::from);
+        let position = value.as_str().and_then(|text| text.parse().ok()).map(MessageRef::Position);
+        sequence.or(position).map(Self).ok_or_else(|| format!("found {value}, expected a sequence or a position"))
+    }
+}
+
+impl JobRef {
+    /// The [`timeline`] of a position.
+    fn timeline(&self) -> Option<String> {
+        let MessageRef::Position(position) = self.0 else { return None };
+        Some(format!("{}-{}", position.room_id, position.history))
     }
 }
 
@@ -147,13 +158,13 @@ impl TryFrom<Number> for Whole {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
-    done: Vec<Whole>,
-    retry: Vec<Whole>,
-    dead: Vec<Whole>,
+    done: Vec<JobRef>,
+    retry: Vec<JobRef>,
+    dead: Vec<JobRef>,
     /// The deprecated name of `retry`.
-    later: Vec<Whole>,
+    later: Vec<JobRef>,
     /// The deprecated name of `dead`.
-    failed: Vec<Whole>,
+    failed: Vec<JobRef>,
     /// The timeline of the fetch.
     timeline: Option<String>,
 }
@@ -183,10 +194,13 @@ pub async fn settle(
     }
     let mut room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
-    if let Some(fetched_in) = fetched_in.filter(|fetched_in| *fetched_in != timeline(&room)) {
+    let named = done.iter().chain(&retry).chain(&dead);
+    let fetched_in: Vec<String> = named.filter_map(JobRef::timeline).chain(fetched_in).collect();
+    let is_stale = |room: &Room| fetched_in.iter().any(|fetched_in| *fetched_in != timeline(room));
+    if is_stale(&room) {
         // Another gate may have seen the change first.
         room = gate.rooms.get_now(&room.subject).await?;
-        if fetched_in != timeline(&room) {
+        if is_stale(&room) {
             let message = format!(
                 "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
                  their sequences may name other messages; nothing was changed"
@@ -197,7 +211,7 @@ pub async fn settle(
     }
     let jobs = jobs(&room, name)?;
     for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, JobOutcome::Retry)] {
-        jobs.settle_sequences(list.into_iter().map(|whole| whole.0).collect(), outcome).await.during(&step)?;
+        jobs.settle_sequences(list.into_iter().map(|job| job.0.sequence()).collect(), outcome).await.during(&step)?;
     }
     Ok(object("settled", json!({ "count": count })))
 }

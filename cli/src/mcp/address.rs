@@ -21,7 +21,7 @@ pub async fn of_answer(
     answer: Envelope,
 ) -> Result<(Subject, Message)> {
     let Envelope { thread, reply_to, .. } = Envelope::of(task);
-    let step = format!("reply to {}/{}", place.subject, place.sequence);
+    let step = format!("reply to {}/{}", place.subject, task.sequence);
     let room = bus.room(place.subject.as_str()).await.during(&step)?;
     let is_shared = place.subject != *inbox;
     if is_shared && room.room_id != task.room_id.to_bytes() {
@@ -47,7 +47,7 @@ pub async fn of_answer(
         return Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()));
     }
     answers::ensure(bus, agent, &task.user).await?;
-    let thread = thread.or_else(|| Some(format!("{}/{}", place.subject, place.sequence)));
+    let thread = thread.or_else(|| Some(format!("{}/{}", place.subject, task.sequence)));
     Ok((private?, Envelope { thread, ..answer }.to_readable_message()))
 }
 

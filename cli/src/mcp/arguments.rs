@@ -29,7 +29,8 @@ pub struct SendArguments {
     pub thread: Option<String>,
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
-    /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored
+    /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored. `"content":
+    /// "different"` in the answer means that this text differs from the first, and was not sent
     pub key: Option<String>,
 }
 
@@ -71,6 +72,8 @@ pub struct InboxArguments {
 pub struct DoneArguments {
     /// The message's id, as `inbox` shows it
     pub id: String,
+    /// The message's position, as `inbox` shows it. Always give it: a later message may get the same id
+    pub position: Option<String>,
     /// The answer to its sender
     pub reply: Option<String>,
     /// Ids of files for its sender, which were sent with the `files` tool

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde_json::Value;
-use unibus_client::{Job, JobOutcome, Jobs, LeasedJob, Received, Unibus};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Position, Received, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
@@ -17,6 +17,7 @@ use super::sources::{Batch, LISTING_LIFETIME, Sources};
 use super::task_id::TaskId;
 use crate::envelope::{Envelope, answered_task};
 use crate::exit::{Failure, Result};
+use crate::parse::MessagePlace;
 use crate::session::During;
 use crate::stored;
 
@@ -181,6 +182,7 @@ impl Inbox {
             let mut task = show(&batch.leased[0].message, None, 0);
             let id = state.id_of(&batch.room, &batch.leased[0].message);
             task["id"] = id.to_string().into();
+            task["position"] = batch.leased[0].position.to_string().into();
             if batch.leased[0].deliveries > 1 {
                 task["deliveries"] = batch.leased[0].deliveries.into();
             }
@@ -201,6 +203,39 @@ impl Inbox {
         let state = self.state.lock();
         let open = state.held.keys().filter(|id| rooms.as_ref().is_none_or(|rooms| rooms.contains_key(&id.room)));
         open.map(TaskId::to_string).collect()
+    }
+
+    /// The id under which this program knows the task at a position. Another program may have shown it as `id`.
+    pub async fn identify(&self, id: TaskId, position: Position) -> Result<TaskId> {
+        if position.sequence.0 != id.sequence {
+            let message = format!("position: found that of sequence {}, expected that of {id}", position.sequence);
+            return Err(Failure::usage(message).remedy("give the id and the position of the same message"));
+        }
+        if let Some(held) = self.find_held(&id, |job| job.position == position) {
+            return Ok(held);
+        }
+
+        let step = format!("find task {id}");
+        match self.bus.client().resolve(&id.room, position.into()).await {
+            Err(error) if error.code == ErrorCode::RoomClosed || error.cut().is_some() => return Err(replaced(&id)),
+            resolved => resolved.during(&step)?,
+        };
+        // A work queue may have deleted the task, so it is read only if its time is needed.
+        self.note_restore(&id.room).await?;
+        if self.held(&id).is_none() && !self.state.lock().is_ambiguous(&id) {
+            return Ok(id);
+        }
+        let place = MessagePlace { sequence: position.into(), ..id.place() };
+        let Received { room_id, time_ms, .. } = stored::message(&self.bus, &place, &step).await?.message;
+        let held = self.find_held(&id, |job| job.message.room_id == room_id && job.message.time_ms == time_ms);
+        Ok(held.unwrap_or(TaskId { time_ms: Some(time_ms), ..id }))
+    }
+
+    /// Searches the held tasks with the subject and the sequence of `id`.
+    fn find_held(&self, id: &TaskId, is_wanted: impl Fn(&Job) -> bool) -> Option<TaskId> {
+        let state = self.state.lock();
+        let mut at_place = state.held.iter().filter(|(other, _)| other.place() == id.place());
+        at_place.find(|(_, held)| is_wanted(&held.job)).map(|(id, _)| id.clone())
     }
 
     /// A task that the model is working on.

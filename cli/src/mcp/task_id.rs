@@ -1,8 +1,8 @@
 //! The id by which a model names a task.
 
 use std::fmt;
-use std::str::FromStr;
 
+use unibus_client::{MessageRef, Position};
 use unibus_proto::subject::Subject;
 
 use crate::exit::Failure;
@@ -23,18 +23,16 @@ pub struct TaskId {
 impl TaskId {
     /// The place of the task's message.
     pub fn place(&self) -> MessagePlace {
-        MessagePlace { subject: self.room.clone(), sequence: self.sequence }
+        MessagePlace { subject: self.room.clone(), sequence: self.sequence.into() }
     }
-}
 
-impl FromStr for TaskId {
-    type Err = Failure;
-
-    fn from_str(text: &str) -> Result<Self, Failure> {
+    /// Parses an id, which may have a position in place of its sequence.
+    pub fn parse(text: &str) -> Result<(Self, Option<Position>), Failure> {
         let timed = text.split_once('@').and_then(|(place, time)| Some((place, Some(time.parse().ok()?))));
         let (place, time_ms) = timed.unwrap_or((text, None));
         let MessagePlace { subject, sequence } = parse::message_place(place).map_err(Failure::usage)?;
-        Ok(Self { room: subject, sequence, time_ms })
+        let position = if let MessageRef::Position(position) = sequence { Some(position) } else { None };
+        Ok((Self { room: subject, sequence: sequence.sequence().0, time_ms }, position))
     }
 }
 

@@ -7,9 +7,8 @@ use rmcp::ErrorData;
 use rmcp::model::{CallToolResult, ContentBlock, JsonObject, RequestId, Tool, ToolAnnotations};
 use serde_json::{Value, json};
 use unibus_client::e2e::Opened;
-use unibus_client::{JobOutcome, Reader, Received, Start, Unibus};
+use unibus_client::{Comparison, JobOutcome, MessageRef, PageStart, Position, Reader, Received, Unibus};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
@@ -26,6 +25,7 @@ use super::task_id::TaskId;
 use crate::args::{McpArgs, StateRights};
 use crate::envelope::{Envelope, FAILED, LATER, OUTCOME, Place, TASK};
 use crate::exit::{Failure, Result};
+use crate::parse::MessagePlace;
 use crate::random::random_word;
 use crate::rooms::room::Rooms;
 use crate::session::During;
@@ -196,11 +196,14 @@ impl Tools {
         let thread = thread.filter(|thread| !thread.is_empty()).or_else(|| key.as_ref().map(thread_of_key));
         let envelope = self.envelope(text, thread, files);
         let message = vec![envelope.to_message()];
-        let published = match key {
-            Some(key) => self.rooms.publish_once(&to, &format!("mcp/{key}"), message, None).await?,
+        let mut published = match key {
+            Some(key) => self.rooms.publish_once(&to, &format!("mcp/{key}").into(), message, None).await?,
             None => self.rooms.get(&to).await?.publish(message, None).await?,
         };
-        own(json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread }))
+        // A true retry gets the same answer as the first call.
+        published.content.take_if(|content| *content == Comparison::Same);
+        own(published
+            .with_content(json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread })))
     }
 
     async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<Found> {
@@ -274,10 +277,15 @@ impl Tools {
         Ok(Found { value, is_foreign })
     }
 
-    async fn finish(&self, DoneArguments { id, reply, files, outcome }: DoneArguments) -> Result<Found> {
-        let task: TaskId = id.parse()?;
+    async fn finish(&self, DoneArguments { id, position, reply, files, outcome }: DoneArguments) -> Result<Found> {
+        let (mut task, in_id) = TaskId::parse(&id)?;
+        let position = position.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose()?.or(in_id);
+        if let Some(position) = position {
+            task = self.inbox.identify(task, position).await?;
+        }
         let jobs = self.inbox.consumer_of(&task).await?;
         let held = self.inbox.held(&task);
+        let position = held.as_ref().map(|job| job.position).or(position);
         let is_exhausted = match (&outcome, &held) {
             (Outcome::Later, Some(job)) => self.inbox.sources().is_last_delivery(&task.room, job.deliveries).await?,
             _ => false,
@@ -288,7 +296,7 @@ impl Tools {
         let mut replied = Value::Null;
         let ends_wait = !matches!(outcome, Outcome::Later) && held.is_some_and(|job| self.is_awaited(&job.message));
         if reply.is_some() || !files.is_empty() || ends_wait {
-            replied = self.reply(&task, reply.unwrap_or_default(), files, &outcome).await?.into();
+            replied = self.reply(&task, position, reply.unwrap_or_default(), files, &outcome).await?.into();
         }
         let outcome = match outcome {
             Outcome::Done => JobOutcome::Done,
@@ -312,9 +320,16 @@ impl Tools {
 
     /// Answers a message once, even if it was delivered twice and answered in other words. A reply with another outcome
     /// than `done` leaves room for the final one. Returns the answer's id.
-    async fn reply(&self, task_id: &TaskId, text: String, files: Vec<String>, outcome: &Outcome) -> Result<String> {
-        let place = &task_id.place();
-        let id = format!("{}/{}", place.subject, place.sequence);
+    async fn reply(
+        &self,
+        task_id: &TaskId,
+        position: Option<Position>,
+        text: String,
+        files: Vec<String>,
+        outcome: &Outcome,
+    ) -> Result<String> {
+        let place = &place_of(task_id, position);
+        let id = task_id.place().to_string();
         let task = self.inbox.message(task_id).await?;
         let words = hex::encode(&sha256(format!("{text}\0{files:?}").as_bytes())[..8]);
         let answer = Envelope { text, files, ..Envelope::default() };
@@ -333,7 +348,7 @@ impl Tools {
             key = format!("{key}/{outcome}/{words}");
             message = message.header(OUTCOME, outcome);
         }
-        match self.rooms.publish_once(&to, &key, vec![message], None).await {
+        match self.rooms.publish_once(&to, &key.into(), vec![message], None).await {
             Ok(published) if !published.first.duplicate => Ok(format!("{to}/{}", published.first.sequence.0)),
             Err(failure) if failure.code != ErrorCode::IdReused.as_str() => Err(failure),
             _ => Ok("it was answered before".into()),
@@ -344,13 +359,14 @@ impl Tools {
         let limit = limit.unwrap_or(LIMIT).max(1);
         let (room, from) = match (id, room) {
             (Some(id), _) => {
-                let id: TaskId = id.parse()?;
-                if let Some(task) = self.inbox.displaced(&id) {
+                let (id, position) = TaskId::parse(&id)?;
+                if let Some(task) = self.inbox.displaced(&id).filter(|_| position.is_none()) {
                     let mut shown = show(&task, None, offset.unwrap_or(0) as usize);
                     shown["id"] = id.to_string().into();
                     return Ok(Found { value: json!({ "messages": [shown] }), is_foreign: true });
                 }
-                (id.room, Some(Sequence(id.sequence)))
+                let place = place_of(&id, position);
+                (place.subject, Some(place.sequence))
             }
             (None, Some(room)) => (subject(&room)?, None),
             (None, None) => {
@@ -362,30 +378,24 @@ impl Tools {
         if !self.rooms.get(&room).await?.is_stored {
             return Err(Failure::local(format!("{step}: the room is ephemeral and stores no messages")));
         }
-        let first = match from {
-            Some(from) => Some(from),
-            None => self.bus.client().first_of_last(&room, limit.into()).await.during(&step)?,
-        };
 
-        let mut start = first.map_or(Start::Earliest, Start::Sequence);
+        let mut start = from.map_or(PageStart::Last, PageStart::from);
         let mut shown = Vec::new();
         // A page ends early if its messages are large.
         while shown.len() < limit as usize && (from.is_none() || fitting(&shown) == shown.len()) {
-            let count = limit as usize - shown.len();
-            let page = if from.is_none() && shown.is_empty() {
-                stored::page_of_last(&self.reader, room.as_str(), start, count).await
-            } else {
-                self.reader.read(room.as_str(), start, count).await
-            };
-            let page = page.during(&step)?;
-            if page.messages.is_empty() {
+            let page = self.reader.page(room.as_str(), start, limit as usize - shown.len()).await.during(&step)?;
+            let messages = page.messages.iter().map(|Opened { message, refusal, .. }| {
+                let offset = offset.filter(|_| from.map(MessageRef::sequence) == Some(message.sequence)).unwrap_or(0);
+                let mut value = show(message, *refusal, offset as usize);
+                value["position"] = page.first.at(message.sequence).to_string().into();
+                value
+            });
+            let at = if from.is_some() { shown.len() } else { 0 };
+            shown.splice(at..at, messages);
+            if page.at_end {
                 break;
             }
-            for Opened { message, refusal, .. } in &page.messages {
-                let offset = offset.filter(|_| from == Some(message.sequence)).unwrap_or(0);
-                shown.push(show(message, *refusal, offset as usize));
-            }
-            start = Start::Sequence(page.next);
+            start = if from.is_some() { page.later() } else { page.earlier() };
         }
 
         let omitted: Vec<Value> = match from {
@@ -415,7 +425,8 @@ impl Tools {
                 own(json!({ "id": format!("{room}/{}", file.sequence) }))
             }
             (None, Some(id)) => {
-                let place = id.parse::<TaskId>()?.place();
+                let (file, position) = TaskId::parse(&id)?;
+                let place = place_of(&file, position);
                 let found = stored::message(&self.bus, &place, "fetch a file").await?;
                 let none = || {
                     Failure::local(format!("fetch a file: message {id} does not contain a file"))
@@ -441,6 +452,11 @@ impl Tools {
         };
         own(json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }))
     }
+}
+
+/// The place of a message, by its position if that is known.
+fn place_of(id: &TaskId, position: Option<Position>) -> MessagePlace {
+    MessagePlace { subject: id.room.clone(), sequence: position.map_or(id.sequence.into(), MessageRef::from) }
 }
 
 /// Parses the subject of a room.

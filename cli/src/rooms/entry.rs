@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use unibus_client::Received;
 use unibus_client::e2e::Refusal;
+use unibus_client::{Position, Received};
 
 use crate::time::rfc3339;
 
@@ -16,6 +16,8 @@ use crate::time::rfc3339;
 pub struct Entry {
     /// Its sequence; in an ephemeral room a number that counts from the start of the subscription.
     pub place: u64,
+    /// Its position; `None` in an ephemeral room.
+    pub position: Option<Position>,
     /// A server-sent event. User data is on one line of JSON, so it can neither end an event nor begin one.
     pub event: Bytes,
     json: Range<usize>,
@@ -23,16 +25,22 @@ pub struct Entry {
 
 impl Entry {
     /// Renders a message at its place, with the reason if its body cannot be read.
-    pub fn new(place: u64, message: &Received, refusal: Option<Refusal>) -> Self {
+    pub fn new(place: u64, position: Option<Position>, message: &Received, refusal: Option<Refusal>) -> Self {
         let mut event = match message.ephemeral {
             true => "data: ".to_owned(),
             false => format!("id: {place}\ndata: "),
         };
         let begin = event.len();
-        event.push_str(&describe(message, refusal).to_string());
+        event.push_str(&describe_at(message, position, refusal).to_string());
         let json = begin..event.len();
         event.push_str("\n\n");
-        Self { place, event: event.into(), json }
+        Self { place, position, event: event.into(), json }
+    }
+
+    /// The [event](Self::event) with the position as its id.
+    pub fn event_with_position(&self) -> Bytes {
+        let Some(position) = self.position else { return self.event.clone() };
+        [format!("id: {position}\ndata: ").as_bytes(), &self.event[self.json.start..]].concat().into()
     }
 
     /// The message as JSON.
@@ -44,6 +52,13 @@ impl Entry {
     pub fn size(&self) -> usize {
         self.event.len() + size_of::<Self>()
     }
+}
+
+/// Like [`describe`], with the message's position.
+pub fn describe_at(message: &Received, position: Option<Position>, refusal: Option<Refusal>) -> Value {
+    let mut value = describe(message, refusal);
+    value["position"] = position.map(|position| position.to_string()).into();
+    value
 }
 
 /// The JSON form of a message: its body is `text`, or `base64` if it is no UTF-8; a file has neither.
@@ -95,7 +110,7 @@ mod tests {
 
     #[test]
     fn what_users_send_ends_no_event() {
-        let entry = Entry::new(7, &message(b"a\n\nid: 9\ndata: x\r\r"), None);
+        let entry = Entry::new(7, None, &message(b"a\n\nid: 9\ndata: x\r\r"), None);
         let event = std::str::from_utf8(&entry.event).unwrap();
         assert_eq!(event.lines().count(), 3, "{event:?}");
         assert!(event.starts_with("id: 7\ndata: {") && event.ends_with("}\n\n") && !event.contains('\r'));

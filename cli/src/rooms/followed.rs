@@ -1,5 +1,5 @@
 //! Records the sequences that the followers of a subject have reached. After a restore, or in a new room with the same
-//! subject, new messages get those sequences again. The gate uses this record to recognise an event id from before that.
+//! subject, new messages get those sequences again. The gate uses this record to recognise a numeric event id from before.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

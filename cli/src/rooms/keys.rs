@@ -13,7 +13,7 @@ use redb::{
 };
 use ring::digest::{Context, SHA256};
 use tokio::sync::oneshot;
-use unibus_client::{Ack, ErrorCode, Message};
+use unibus_client::{Ack, Comparison, ErrorCode, Message};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
@@ -48,7 +48,7 @@ pub struct Used {
     pub last: u64,
     /// Time at which the first was stored, or else the key noted, milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Digest of the messages, or 0 in an encrypted room.
+    /// Digest of the messages, or 0 for a file and in an encrypted room.
     pub digest: u64,
 }
 
@@ -86,7 +86,7 @@ pub fn digest(messages: &[Message]) -> u64 {
 
 impl Used {
     /// The use of a key whose messages are stored.
-    pub fn of(Published { first, last }: &Published, digest: u64) -> Self {
+    pub fn of(Published { first, last, .. }: &Published, digest: u64) -> Self {
         Self { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest }
     }
 
@@ -99,7 +99,11 @@ impl Used {
             voters: 0,
             sent_to: None,
         };
-        (self.first > 0).then(|| Published { first: ack(self.first), last: ack(self.last) })
+        (self.first > 0).then(|| Published {
+            first: ack(self.first),
+            last: ack(self.last),
+            content: Some(Comparison::Unknown),
+        })
     }
 }
 

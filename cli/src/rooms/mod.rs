@@ -9,7 +9,7 @@ pub mod entry;
 pub mod followed;
 mod key_file;
 pub mod keys;
-mod once;
+pub mod once;
 pub mod room;
 pub mod state;
 pub mod tail;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use unibus_client::e2e::Opened;
-use unibus_client::{Error, ErrorCode, Jobs, Message, Reader, Start, Unibus};
+use unibus_client::{Error, ErrorCode, Jobs, Message, PageStart, Position, Reader, Unibus};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -16,12 +16,12 @@ use unibus_proto::subject::Subject;
 use super::entry::Entry;
 use super::followed::Followed;
 use super::keys::{Allowance, Keys};
+use super::once::Key;
 use super::state::OpenState;
 use super::tail::Tail;
 use super::writer::{Published, Writers};
 use crate::exit::{Failure, Result};
 use crate::session::During;
-use crate::stored;
 
 /// Rooms that are kept open; unused ones are closed first.
 const ROOMS_MAX: usize = 1_000;
@@ -76,21 +76,12 @@ pub struct Room {
     pub(super) state: Mutex<Option<OpenState>>,
 }
 
-/// The behaviour of a read whose first message was deleted by retention.
-#[derive(Clone, Copy)]
-pub enum IfDeleted {
-    /// Fails with `OUT_OF_RANGE`, because the reader would miss messages.
-    Fail,
-    /// Begins at the earliest message.
-    Skip,
-}
-
 /// Consecutive messages.
 pub struct Page {
     /// The messages in order.
     pub entries: Vec<Arc<Entry>>,
-    /// The first sequence of the next page.
-    pub next: u64,
+    /// The start of the next page.
+    pub next: Position,
 }
 
 impl Rooms {
@@ -125,7 +116,7 @@ impl Rooms {
     pub async fn publish_once(
         &self,
         subject: &Subject,
-        key: &str,
+        key: &Key,
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
@@ -192,47 +183,31 @@ impl Rooms {
 }
 
 impl Room {
-    /// The highest sequence that is stored.
-    pub async fn head(&self) -> Result<u64> {
-        Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.head)
-    }
-
-    /// The lowest sequence that is stored.
-    pub async fn floor(&self) -> Result<u64> {
-        Ok(self.bus.room_by_id(self.id).await.during(format!("room {}", self.subject))?.floor)
-    }
-
     /// The cluster's history when the room was last looked up. Entries that are read afterwards belong to it, or to a later
     /// one.
     pub fn known_history(&self) -> u64 {
         self.history.load(Ordering::Relaxed)
     }
 
-    /// Up to `count` messages from the sequence `next` on, as far as they are stored now. 0 stands for the earliest one.
-    pub async fn history(&self, next: u64, deleted: IfDeleted, count: usize) -> Result<Page> {
-        let subject = self.subject.as_str();
-        let start = if next == 0 { Start::Earliest } else { Start::Sequence(Sequence(next)) };
-        let page = match deleted {
-            IfDeleted::Fail => self.reader.read(subject, start, count).await,
-            IfDeleted::Skip => stored::page_of_last(&self.reader, subject, start, count).await,
-        };
-        let page = page.during(format!("read {subject}"))?;
+    /// The position of a sequence in the [known history](Self::known_history).
+    pub fn position(&self, sequence: u64) -> Position {
+        Position::new(self.id, self.known_history(), Sequence(sequence))
+    }
+
+    /// Up to `count` messages from a start on, as far as they are stored now.
+    pub async fn page(&self, start: PageStart, count: usize) -> std::result::Result<Page, Error> {
+        let page = self.reader.page(self.subject.as_str(), start, count).await?;
         let mut entries = Vec::with_capacity(page.messages.len());
         let mut bytes = 0;
-        for Opened { message, refusal, .. } in page.messages {
+        for Opened { message, refusal, .. } in &page.messages {
+            let position = page.first.at(message.sequence);
             if bytes >= PAGE_BYTES_MAX {
-                return Ok(Page { entries, next: message.sequence.0 });
+                return Ok(Page { entries, next: position });
             }
-            let entry = Entry::new(message.sequence.0, &message, refusal);
+            let entry = Entry::new(message.sequence.0, Some(position), message, *refusal);
             bytes += entry.size();
             entries.push(Arc::new(entry));
         }
-        Ok(Page { entries, next: page.next.0 })
-    }
-
-    /// The sequence of the first of the last `count` messages.
-    pub async fn place_of_last(&self, count: u64) -> Result<u64> {
-        let first = self.bus.client().first_of_last(self.id, count).await;
-        Ok(first.during(format!("read {}", self.subject))?.map_or(0, |first| first.0))
+        Ok(Page { entries, next: page.end() })
     }
 }

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use unibus_client::{ErrorCode, Item, Messages};
+use unibus_client::{ErrorCode, Item, Messages, PageStart, Position};
+use unibus_proto::position::Sequence;
 
 use super::entry::Entry;
 use super::followed::Timeline;
-use super::room::{IfDeleted, Page, Room};
+use super::room::{Page, Room};
 use crate::exit::{Failure, Result};
 use crate::session::During;
 
@@ -123,7 +124,7 @@ impl Room {
             match messages.next_item().await {
                 Some(Ok((Item::Message(message), refusal))) => {
                     let place = if message.ephemeral { locked(ring).next } else { message.sequence.0 };
-                    let entry = Entry::new(place, &message, refusal);
+                    let entry = Entry::new(place, messages.last_position(), &message, refusal);
                     locked(ring).push(entry);
                 }
                 Some(Ok(_)) => {}
@@ -168,11 +169,13 @@ impl Room {
         self.followed.lock().earlier(current, next, Instant::now())
     }
 
-    /// Follows the room from a sequence on, or from now on.
-    pub async fn follow(self: &Arc<Self>, from: Option<u64>, deleted: IfDeleted) -> Result<Follower> {
+    /// Follows the room from a position on, or from now on. With `skips_deleted`, it is no error if retention passes that
+    /// position before the first message is read.
+    pub async fn follow(self: &Arc<Self>, from: Option<Position>, skips_deleted: bool) -> Result<Follower> {
         let tail = self.newest().await?;
-        let next = from.filter(|_| self.is_stored).unwrap_or_else(|| locked(&tail.ring).next);
-        Ok(Follower { room: self.clone(), changed: tail.changed.clone(), tail, next, deleted, reading: JoinSet::new() })
+        let next = from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(locked(&tail.ring).next));
+        let changed = tail.changed.clone();
+        Ok(Follower { room: self.clone(), changed, tail, next, skips_deleted, reading: JoinSet::new() })
     }
 }
 
@@ -181,9 +184,10 @@ pub struct Follower {
     room: Arc<Room>,
     tail: Arc<Tail>,
     changed: watch::Receiver<()>,
-    next: u64,
+    /// In an ephemeral room, its sequence is the place of an entry.
+    next: Position,
     /// Applies until the first messages are returned.
-    deleted: IfDeleted,
+    skips_deleted: bool,
     /// The stored page at `next`, while it is being read.
     reading: JoinSet<Result<Page>>,
 }
@@ -193,27 +197,29 @@ impl Follower {
     pub async fn next(&mut self) -> Result<Vec<Arc<Entry>>> {
         loop {
             self.changed.borrow_and_update();
-            let found = locked(&self.tail.ring).after(self.next)?;
+            let found = locked(&self.tail.ring).after(self.next.sequence.0)?;
             match found {
                 Found::Entries(entries) => {
-                    self.next = entries.last().map_or(self.next, |entry| entry.place + 1);
-                    self.deleted = IfDeleted::Fail;
+                    if let Some(last) = entries.last() {
+                        self.next = last.position.unwrap_or(self.next).at(Sequence(last.place + 1));
+                    }
+                    self.skips_deleted = false;
                     return Ok(entries);
                 }
                 Found::Behind(_) if self.room.is_stored => {
                     let Page { entries, next } = self.stored_page().await?;
-                    if next <= self.next {
-                        // The node lags behind the one that delivers the newest messages.
+                    if next.sequence <= self.next.sequence {
+                        // The subscription has not learnt of a restore yet.
                         tokio::time::sleep(PAUSE).await;
                     }
-                    self.next = self.next.max(next);
+                    self.next = next;
                     if !entries.is_empty() {
-                        self.deleted = IfDeleted::Fail;
+                        self.skips_deleted = false;
                         return Ok(entries);
                     }
                 }
                 // Missed messages are not stored.
-                Found::Behind(from) => self.next = from,
+                Found::Behind(from) => self.next.sequence = Sequence(from),
                 Found::Nothing => drop(self.changed.changed().await),
             }
         }
@@ -223,22 +229,26 @@ impl Follower {
     async fn stored_page(&mut self) -> Result<Page> {
         if self.reading.is_empty() {
             let room = self.room.clone();
-            let Self { next, deleted, .. } = *self;
+            let start = match self.skips_deleted {
+                true => PageStart::FromKept(self.next.sequence),
+                false => PageStart::FromPosition(self.next),
+            };
             let followers = Arc::strong_count(&self.tail);
             let count = TOGETHER_MAX.max(STORED_TOGETHER / followers);
-            self.reading.spawn(async move { room.history(next, deleted, count).await });
+            self.reading.spawn(async move { room.page(start, count).await.during(format!("read {}", room.subject)) });
         }
         let read = self.reading.join_next().await.expect("a page is being read");
         read.map_err(|error| Failure::of_code(ErrorCode::Internal, format!("read {}: {error}", self.room.subject)))?
     }
 
-    /// The sequence at which this follower must continue, if a restore has lost entries before its position.
-    pub fn cut(&self) -> Option<u64> {
-        locked(&self.tail.ring).cut.filter(|cut| self.room.is_stored && *cut < self.next)
+    /// The position at which this follower must continue, if a restore has lost entries that it has passed.
+    pub fn cut(&self) -> Option<Position> {
+        let cut = Sequence(locked(&self.tail.ring).cut?);
+        (self.room.is_stored && cut < self.next.sequence).then(|| self.next.at(cut))
     }
 
-    /// The next sequence.
-    pub fn position(&self) -> u64 {
+    /// The position of the next entry.
+    pub fn position(&self) -> Position {
         self.next
     }
 }

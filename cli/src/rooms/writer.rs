@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use unibus_client::{Ack, Error, Message, PublisherBuilder, RoomPublisher};
+use serde_json::Value;
+use unibus_client::{Ack, Comparison, Error, Message, PublisherBuilder, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use super::room::Room;
@@ -39,12 +40,22 @@ impl Writers {
 pub struct Published {
     pub first: Ack,
     pub last: Ack,
+    /// For a repeated idempotency key: the comparison with the content of its first use.
+    pub content: Option<Comparison>,
 }
 
 impl Published {
+    /// Adds the comparison, if there is one, to a JSON answer.
+    pub fn with_content(&self, mut answer: Value) -> Value {
+        if let Some(content) = self.content {
+            answer["content"] = content.as_str().into();
+        }
+        answer
+    }
+
     /// `None` if there is no message.
     pub fn of(acks: &[Ack]) -> Option<Self> {
-        Some(Self { first: *acks.first()?, last: *acks.last()? })
+        Some(Self { first: *acks.first()?, last: *acks.last()?, content: None })
     }
 }
 

@@ -242,6 +242,28 @@ fn an_answer_is_no_job_of_a_work_queue() {
 }
 
 #[test]
+fn a_later_process_tells_the_task_of_a_removed_room_by_its_position() {
+    let node = Node::start();
+    node.ok("agent new scout && u room create ops && u room member add ops scout && u pub ops confidential");
+    let mut scout = Host::start(&node, "scout");
+    let first = scout.next();
+    scout.end();
+    node.ok("room remove ops --yes && u room create ops && u room member add ops scout && u pub ops public");
+    let mut scout = Host::start(&node, "scout");
+    let second = scout.next();
+    assert_eq!(first["id"], second["id"]);
+
+    let refused = scout.call("done", json!({ "id": first["id"], "position": first["position"], "reply": "secret" }));
+    assert_eq!(refused["isError"], true);
+    scout.end();
+    let mut scout = Host::start(&node, "scout");
+    scout.ok("done", json!({ "id": second["id"], "position": second["position"], "reply": "answer" }));
+
+    assert_eq!(node.ok("sub ops --from earliest --until-end --raw").replace('\n', ""), "publicanswer");
+    scout.end();
+}
+
+#[test]
 fn a_task_in_the_place_of_an_unfinished_one_has_another_id() {
     let node = Node::start();
     node.ok("agent new scout && u room create ops && u room member add ops scout && u pub ops confidential");

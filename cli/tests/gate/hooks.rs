@@ -110,11 +110,33 @@ fn a_large_delivery_is_stored_once_as_a_file() {
     for name in ["sealed", "plain"] {
         let send = || request(&gate.address, "POST", &format!("/hooks/{name}"), &headers, body.as_bytes()).unwrap();
         let first = send().json(200);
-        assert_eq!(send().json(200)["duplicate"], true, "{name}");
+        let again = send().json(200);
+        assert_eq!((&again["duplicate"], &again["sequence"]), (&true.into(), &first["sequence"]), "{name}");
 
         let page = gate.get(&format!("/rooms/ci.{name}")).json(200);
         assert_eq!(page["messages"].as_array().map(Vec::len), Some(1), "{page}");
         assert_eq!(page["messages"][0]["file"]["name"], "delivery.json");
         assert!(gate.get(&format!("/rooms/ci.{name}/files/{}", first["sequence"])).body == body);
     }
+}
+
+#[test]
+fn a_delivery_is_recognised_after_the_secret_has_changed() {
+    let node = Node::start();
+    node.ok("room create ci.push");
+    secret(&node);
+    let hooks = [hook("both", "token", "ci.push"), hook("body", "token", "ci.push") + "deduplicate = 'body'\n"];
+    let mut gate = Gate::start(&node, &hooks.concat());
+    let are_duplicates = |gate: &Gate, secret: &str, body: &[u8]| {
+        let bearer = format!("Bearer {secret}");
+        let headers = [("authorization", &*bearer), ("idempotency-key", "1")];
+        ["/hooks/both", "/hooks/body"]
+            .map(|path| request(&gate.address, "POST", path, &headers, body).unwrap().json(200)["duplicate"].clone())
+    };
+    assert_eq!(are_duplicates(&gate, SECRET, b"one"), [false; 2]);
+
+    std::fs::write(node.path().join("hook.secret"), "another secret").unwrap();
+    gate.kill_and_restart(&node);
+    assert_eq!(are_duplicates(&gate, "another secret", b"one"), [true; 2]);
+    assert_eq!(are_duplicates(&gate, "another secret", b"two"), [false; 2]);
 }

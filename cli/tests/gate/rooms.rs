@@ -300,29 +300,8 @@ fn age_keys(node: &Node, age: Duration) {
     assert!(without_outcome > 0, "the killed gate has saved a key without its outcome");
 }
 
-/// Time for which the gate asks the nodes to remember the key of several lines.
-const NODES_REMEMBER: Duration = Duration::from_secs(70);
-
 #[test]
 fn a_killed_gate_remembers_its_old_keys() {
-    repeat_keys_after(|node| age_keys(node, NODES_REMEMBER));
-}
-
-/// Nodes remember each of many keys for a minute, the gate for the day.
-#[test]
-#[ignore = "waits for more than a minute"]
-fn wall_clock_a_key_outlives_the_memory_of_the_nodes() {
-    repeat_keys_after(|node| {
-        // While nodes remember a key, they refuse another message under it.
-        let is_forgotten = || node.shell("u pub ops.jobs y --producer gate/all/probe").code == Some(0);
-        assert!(!is_forgotten());
-        std::thread::sleep(NODES_REMEMBER);
-        until("nodes have forgotten the keys", || is_forgotten().then_some(()));
-    });
-}
-
-/// Posts under several keys, lets time pass while the gate is down, and repeats the posts.
-fn repeat_keys_after(pass_time: impl FnOnce(&Node)) {
     let node = Node::start();
     node.ok("room create ops.jobs --plaintext");
     let mut gate = Gate::start(&node, "");
@@ -331,19 +310,17 @@ fn repeat_keys_after(pass_time: impl FnOnce(&Node)) {
         gate.send("POST", path, &[("idempotency-key", key)], body.as_bytes())
     };
 
-    // The key of one message is its id, and the key of several lines names a producer.
     let mut stored = Vec::new();
-    for (kind, body) in [("id", "one"), ("producer", "one\nmore\n")] {
+    for (kind, body) in [("id", "one"), ("batch", "one\nmore\n")] {
         // A killed gate loses the outcome of its last key.
         for key in [format!("{kind} with outcome"), format!("{kind} without outcome")] {
             stored.push((post(&gate, &key, body).json(200), key, body));
         }
         gate.kill_and_restart(&node);
     }
-    post(&gate, "probe", "x\nx\n").json(200);
 
     gate.kill();
-    pass_time(&node);
+    age_keys(&node, Duration::from_secs(3_600));
     gate.restart(&node);
 
     for (first, key, body) in stored {
@@ -364,18 +341,45 @@ fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
     post(&gate);
     // The gate has saved the key, but not yet its outcome.
     gate.kill();
-    // After 30 s, it searches the room instead of relying on the memory of the nodes.
     age_keys(&node, Duration::from_secs(31));
     gate.restart(&node);
 
     let repeated = post(&gate);
     assert_eq!(repeated["duplicate"], true);
+    assert_eq!([&repeated["sequence"], &repeated["last_sequence"]], [1, 5]);
     assert_eq!(gate.get("/rooms/ops.jobs?last=1").json(200)["messages"][0]["sequence"], 5);
 
     // The answer holds when the room has none of the lines left.
     gate.kill_and_restart(&node);
     gate.post("/rooms/ops.jobs?lines", "f\ng\n").json(200);
     assert_eq!(post(&gate), repeated);
+}
+
+#[test]
+fn a_gate_without_the_file_of_keys_recognises_deleted_lines_and_files() {
+    let node = Node::start();
+    node.ok("room create plain --plaintext && u room create sealed");
+    let mut gate = Gate::start(&node, "");
+    for room in ["plain", "sealed"] {
+        for (method, path) in [("POST", "?lines"), ("PUT", "/files/x")] {
+            let path = format!("/rooms/{room}{path}");
+            let send = |gate: &Gate, body: &[u8]| gate.send(method, &path, &[("idempotency-key", method)], body);
+            let first = send(&gate, b"a\nb\n").json(200);
+            node.ok(&format!("room purge {room} --before latest --yes"));
+            gate.kill();
+            std::fs::remove_dir_all(node.path().join("data/unibus/gate")).unwrap();
+            gate.restart(&node);
+
+            match room {
+                "plain" => assert_eq!(send(&gate, b"a\nc\n").code(422), "ID_REUSED"),
+                _ => assert_eq!(send(&gate, b"a\nc\n").json(200)["content"], "different"),
+            }
+            let again = send(&gate, b"a\nb\n").json(200);
+            assert_eq!((&again["duplicate"], &again["content"]), (&true.into(), &"same".into()), "{path}");
+            assert_eq!([&again["sequence"], &again["last_sequence"]], [&first["sequence"], &first["last_sequence"]]);
+            assert_eq!(node.ok(&format!("sub {room} --from earliest --until-end")), "");
+        }
+    }
 }
 
 /// A reader that takes nothing does not slow down others.
@@ -478,4 +482,34 @@ fn readers_of_a_room_that_was_created_again_resume_at_its_beginning() {
     assert!(answer.body.starts_with("id: 0\nevent: error\n"), "{}", answer.body);
     let answer = gate.get(&next_page);
     assert!(answer.body.contains("OUT_OF_RANGE") && answer.body.contains("from=1"), "{}", answer.body);
+}
+
+#[test]
+fn positions_protect_readers_of_a_gate_that_never_saw_the_earlier_room() {
+    let node = Node::start();
+    node.room("log", "old1 old2");
+    let printed: serde_json::Value = serde_json::from_str(&node.ok("sub log --last 1 --until-end --json")).unwrap();
+    let stale = printed["position"].as_str().unwrap();
+    node.ok("room remove log --yes");
+    node.room("log", "new1 new2 new3");
+    let gate = Gate::start(&node, "");
+    let resume = |id: &str| {
+        read_until(&mut gate.events("/rooms/log?ids=position", &format!("last-event-id: {id}\r\n")), "data: ")
+    };
+    let last_id = |seen: &str| seen.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap().to_owned();
+
+    let refused = resume(stale);
+    assert!(refused.contains("event: error"), "{refused}");
+    let first = resume(&last_id(&refused));
+    assert!(first.contains("new1") && resume(&last_id(&first)).contains("new2"), "{first}");
+
+    gate.get(&format!("/rooms/log?from={stale}")).json(416);
+    let page = gate.get("/rooms/log?limit=1").json(200);
+    assert_eq!(page["messages"][0]["position"], last_id(&first));
+    let next = gate.get(&format!("/rooms/log?from={}", page["next_position"].as_str().unwrap())).json(200);
+    assert_eq!(next["messages"][0]["sequence"], 2);
+
+    let job = gate.post("/rooms/log/consumers/w/fetch", "").json(200)["messages"][0]["position"].clone();
+    gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": ["{stale}"]}}"#)).json(410);
+    gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": [{job}]}}"#)).json(200);
 }

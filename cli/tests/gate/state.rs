@@ -315,3 +315,15 @@ fn a_value_from_before_the_encryption_is_unreadable_and_not_missing() {
     put(&gate, "/rooms/old/keys/a", "sealed").json(200);
     assert_eq!(gate.get("/rooms/old/keys/a").body, "sealed");
 }
+
+#[test]
+fn a_repeated_put_does_not_bring_a_removed_schedule_back() {
+    let (node, gate) = start();
+    let put = || gate.send("PUT", "/rooms/ops/schedules/s?in=1h", &[("idempotency-key", "k")], b"x").json(200);
+    let first = put();
+    node.ok("schedule remove ops s");
+
+    let again = put();
+    assert_eq!((&again["revision"], &again["duplicate"]), (&first["revision"], &true.into()));
+    assert_eq!(node.ok("schedule list ops"), "");
+}

@@ -118,10 +118,10 @@ impl Driver {
             Call::Reply { to, body } => {
                 let bus = bus?;
                 let job = self.questions.lock().get(to.as_bytes()).cloned().ok_or_else(|| invalid("no such job"))?;
-                bus.check_kept(job.position).await?;
-                let id = format!("answer-{}-{}", job.message.sequence, job.message.time_ms);
+                let id = format!("answer-{}", job.message.sequence);
                 let publisher = Box::pin(bus.publisher(&job.message.subject)).await?;
-                let ack = publisher.send_with_id(id, Message::from(body.0).replying_to(&job.message)).await?;
+                let ack =
+                    publisher.send_with_id(id, Message::from(body.0).replying_at(&job.message, job.position)).await?;
                 json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate })
             }
             Call::PublishMany(many) => {

@@ -21,6 +21,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The result of comparing content with what was first published under its id.
+type ContentMatch int32
+
+const (
+	// The nodes have no digests that they can compare.
+	ContentMatch_CONTENT_MATCH_UNSPECIFIED ContentMatch = 0
+	// The content is the same.
+	ContentMatch_CONTENT_MATCH_SAME ContentMatch = 1
+	// The content differs.
+	ContentMatch_CONTENT_MATCH_DIFFERENT ContentMatch = 2
+)
+
+// Enum value maps for ContentMatch.
+var (
+	ContentMatch_name = map[int32]string{
+		0: "CONTENT_MATCH_UNSPECIFIED",
+		1: "CONTENT_MATCH_SAME",
+		2: "CONTENT_MATCH_DIFFERENT",
+	}
+	ContentMatch_value = map[string]int32{
+		"CONTENT_MATCH_UNSPECIFIED": 0,
+		"CONTENT_MATCH_SAME":        1,
+		"CONTENT_MATCH_DIFFERENT":   2,
+	}
+)
+
+func (x ContentMatch) Enum() *ContentMatch {
+	p := new(ContentMatch)
+	*p = x
+	return p
+}
+
+func (x ContentMatch) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ContentMatch) Descriptor() protoreflect.EnumDescriptor {
+	return file_unibus_v1_message_proto_enumTypes[0].Descriptor()
+}
+
+func (ContentMatch) Type() protoreflect.EnumType {
+	return &file_unibus_v1_message_proto_enumTypes[0]
+}
+
+func (x ContentMatch) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ContentMatch.Descriptor instead.
+func (ContentMatch) EnumDescriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{0}
+}
+
 // A name and a value that are sent beside the body, in clear.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -88,7 +141,11 @@ type OutgoingMessage struct {
 	Part bool `protobuf:"varint,3,opt,name=part,proto3" json:"part,omitempty"`
 	// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID). Older nodes ignore this
 	// field, so set it only if Room.feature_level is 9 or more.
-	Id            *MessageId `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
+	Id *MessageId `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
+	// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of another
+	// room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the header
+	// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
+	ReplyTo       *Position `protobuf:"bytes,8,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -151,6 +208,13 @@ func (x *OutgoingMessage) GetId() *MessageId {
 	return nil
 }
 
+func (x *OutgoingMessage) GetReplyTo() *Position {
+	if x != nil {
+		return x.ReplyTo
+	}
+	return nil
+}
+
 // An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 // its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
 // the same id is refused (ID_REUSED). Room.ids_reach_ms says for how long ids are remembered. Readers do not get ids.
@@ -162,7 +226,21 @@ type MessageId struct {
 	RoomWide bool `protobuf:"varint,2,opt,name=room_wide,json=roomWide,proto3" json:"room_wide,omitempty"`
 	// A producer that stood for this id before feature level 9 (8 bytes); empty = none. While the room remembers that
 	// producer, its first stored message has this id too.
-	ProducerId    []byte `protobuf:"bytes,3,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	ProducerId []byte `protobuf:"bytes,3,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	// For a batch, whose messages all carry the same id: the number of its messages; 0 = a single message. The room
+	// stores each of them once and in order, whichever producers send them, so a repeated batch completes an interrupted
+	// one. A message whose predecessor is not stored is refused (INVALID).
+	//
+	// This field and the following ones need feature level 13. Below it, clients give each message of a batch the id
+	// "TEXT line NUMBER", counting from 1. A batch recognises those messages, and those of `producer_id`.
+	BatchSize uint32 `protobuf:"varint,4,opt,name=batch_size,json=batchSize,proto3" json:"batch_size,omitempty"`
+	// The place of this message in its batch, counting from 0.
+	BatchIndex uint32 `protobuf:"varint,5,opt,name=batch_index,json=batchIndex,proto3" json:"batch_index,omitempty"`
+	// Stands for content that nodes cannot compare: a sealed message, a whole batch, a file or a schedule.
+	Digest *ContentDigest `protobuf:"bytes,6,opt,name=digest,proto3" json:"digest,omitempty"`
+	// A second id of a single message, of at most 1,024 bytes; empty = none. The message is a duplicate if the room knows
+	// either id.
+	Alias         string `protobuf:"bytes,7,opt,name=alias,proto3" json:"alias,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -218,6 +296,144 @@ func (x *MessageId) GetProducerId() []byte {
 	return nil
 }
 
+func (x *MessageId) GetBatchSize() uint32 {
+	if x != nil {
+		return x.BatchSize
+	}
+	return 0
+}
+
+func (x *MessageId) GetBatchIndex() uint32 {
+	if x != nil {
+		return x.BatchIndex
+	}
+	return 0
+}
+
+func (x *MessageId) GetDigest() *ContentDigest {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
+func (x *MessageId) GetAlias() string {
+	if x != nil {
+		return x.Alias
+	}
+	return ""
+}
+
+// A digest that a publisher computes. Nodes compare only digests with equal tags.
+type ContentDigest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the function and its key. In an encrypted room the key must be secret, or nodes could test guesses.
+	KeyTag uint64 `protobuf:"fixed64,1,opt,name=key_tag,json=keyTag,proto3" json:"key_tag,omitempty"`
+	// The digest.
+	Value         uint64 `protobuf:"fixed64,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ContentDigest) Reset() {
+	*x = ContentDigest{}
+	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ContentDigest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ContentDigest) ProtoMessage() {}
+
+func (x *ContentDigest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ContentDigest.ProtoReflect.Descriptor instead.
+func (*ContentDigest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ContentDigest) GetKeyTag() uint64 {
+	if x != nil {
+		return x.KeyTag
+	}
+	return 0
+}
+
+func (x *ContentDigest) GetValue() uint64 {
+	if x != nil {
+		return x.Value
+	}
+	return 0
+}
+
+// What a room remembers of a message id.
+type FoundId struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sequences of its messages in order, as far as 64 runs reach; empty if the id is unknown.
+	Runs []*PartRun `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
+	// The result of comparing `batch_size` and `digest`.
+	Content       ContentMatch `protobuf:"varint,2,opt,name=content,proto3,enum=unibus.v1.ContentMatch" json:"content,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundId) Reset() {
+	*x = FoundId{}
+	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundId) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundId) ProtoMessage() {}
+
+func (x *FoundId) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundId.ProtoReflect.Descriptor instead.
+func (*FoundId) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *FoundId) GetRuns() []*PartRun {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
+}
+
+func (x *FoundId) GetContent() ContentMatch {
+	if x != nil {
+		return x.Content
+	}
+	return ContentMatch_CONTENT_MATCH_UNSPECIFIED
+}
+
 // A file in a room: the body of a message with the header "unibus-type: blob". Its parts, of 256 KiB each, precede it
 // on the timeline. Each is sealed by XChaCha20-Poly1305 with `key`; its nonce is `nonce_prefix`, the part's number
 // from 0 on (4 bytes, big-endian), and 1 for the last part or 0 (STREAM of Hoang, Reyhanitabar, Rogaway and Vizar,
@@ -243,7 +459,7 @@ type Blob struct {
 
 func (x *Blob) Reset() {
 	*x = Blob{}
-	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	mi := &file_unibus_v1_message_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -255,7 +471,7 @@ func (x *Blob) String() string {
 func (*Blob) ProtoMessage() {}
 
 func (x *Blob) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	mi := &file_unibus_v1_message_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -268,7 +484,7 @@ func (x *Blob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Blob.ProtoReflect.Descriptor instead.
 func (*Blob) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Blob) GetName() string {
@@ -326,7 +542,7 @@ type PartRun struct {
 
 func (x *PartRun) Reset() {
 	*x = PartRun{}
-	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	mi := &file_unibus_v1_message_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -338,7 +554,7 @@ func (x *PartRun) String() string {
 func (*PartRun) ProtoMessage() {}
 
 func (x *PartRun) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	mi := &file_unibus_v1_message_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -351,7 +567,7 @@ func (x *PartRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartRun.ProtoReflect.Descriptor instead.
 func (*PartRun) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{4}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PartRun) GetFirstSequence() uint64 {
@@ -399,7 +615,7 @@ type SealedBody struct {
 
 func (x *SealedBody) Reset() {
 	*x = SealedBody{}
-	mi := &file_unibus_v1_message_proto_msgTypes[5]
+	mi := &file_unibus_v1_message_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -411,7 +627,7 @@ func (x *SealedBody) String() string {
 func (*SealedBody) ProtoMessage() {}
 
 func (x *SealedBody) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[5]
+	mi := &file_unibus_v1_message_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -424,7 +640,7 @@ func (x *SealedBody) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedBody.ProtoReflect.Descriptor instead.
 func (*SealedBody) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{5}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SealedBody) GetSessionId() []byte {
@@ -522,7 +738,7 @@ type SealedContent struct {
 
 func (x *SealedContent) Reset() {
 	*x = SealedContent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[6]
+	mi := &file_unibus_v1_message_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +750,7 @@ func (x *SealedContent) String() string {
 func (*SealedContent) ProtoMessage() {}
 
 func (x *SealedContent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[6]
+	mi := &file_unibus_v1_message_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +763,7 @@ func (x *SealedContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedContent.ProtoReflect.Descriptor instead.
 func (*SealedContent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{6}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SealedContent) GetRoomId() []byte {
@@ -665,14 +881,17 @@ type PublishRequest struct {
 	// Time to live of the messages in milliseconds, by log time: after that no reader or consumer gets them any more, and
 	// their space is freed. 0 = no limit. Ephemeral rooms accept none (INVALID). Needs feature level 6; older nodes ignore
 	// this field.
-	TtlMs         uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call takes
+	// them, with `room_id` and without messages. Needs feature level 13.
+	FindIds       []*MessageId `protobuf:"bytes,20,rep,name=find_ids,json=findIds,proto3" json:"find_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
 	*x = PublishRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[7]
+	mi := &file_unibus_v1_message_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -684,7 +903,7 @@ func (x *PublishRequest) String() string {
 func (*PublishRequest) ProtoMessage() {}
 
 func (x *PublishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[7]
+	mi := &file_unibus_v1_message_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -697,7 +916,7 @@ func (x *PublishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishRequest.ProtoReflect.Descriptor instead.
 func (*PublishRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{7}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PublishRequest) GetRequest() uint64 {
@@ -770,6 +989,13 @@ func (x *PublishRequest) GetTtlMs() uint64 {
 	return 0
 }
 
+func (x *PublishRequest) GetFindIds() []*MessageId {
+	if x != nil {
+		return x.FindIds
+	}
+	return nil
+}
+
 // The outcome of consecutive messages of a producer.
 type PublishOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -792,7 +1018,7 @@ type PublishOutcome struct {
 
 func (x *PublishOutcome) Reset() {
 	*x = PublishOutcome{}
-	mi := &file_unibus_v1_message_proto_msgTypes[8]
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -804,7 +1030,7 @@ func (x *PublishOutcome) String() string {
 func (*PublishOutcome) ProtoMessage() {}
 
 func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[8]
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -817,7 +1043,7 @@ func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutcome.ProtoReflect.Descriptor instead.
 func (*PublishOutcome) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{8}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PublishOutcome) GetFirstNumber() uint64 {
@@ -920,7 +1146,7 @@ type Stored struct {
 
 func (x *Stored) Reset() {
 	*x = Stored{}
-	mi := &file_unibus_v1_message_proto_msgTypes[9]
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1158,7 @@ func (x *Stored) String() string {
 func (*Stored) ProtoMessage() {}
 
 func (x *Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[9]
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1171,7 @@ func (x *Stored) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stored.ProtoReflect.Descriptor instead.
 func (*Stored) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Stored) GetFirstSequence() uint64 {
@@ -966,7 +1192,7 @@ type Accepted struct {
 
 func (x *Accepted) Reset() {
 	*x = Accepted{}
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -978,7 +1204,7 @@ func (x *Accepted) String() string {
 func (*Accepted) ProtoMessage() {}
 
 func (x *Accepted) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -991,7 +1217,7 @@ func (x *Accepted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Accepted.ProtoReflect.Descriptor instead.
 func (*Accepted) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Accepted) GetNodes() uint32 {
@@ -1021,7 +1247,7 @@ type Reject struct {
 
 func (x *Reject) Reset() {
 	*x = Reject{}
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1033,7 +1259,7 @@ func (x *Reject) String() string {
 func (*Reject) ProtoMessage() {}
 
 func (x *Reject) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1046,7 +1272,7 @@ func (x *Reject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reject.ProtoReflect.Descriptor instead.
 func (*Reject) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Reject) GetCode() string {
@@ -1104,13 +1330,15 @@ type PublishResponse struct {
 	// fail with UNAUTHENTICATED until one brings a new token. 0: the node does not support new tokens on a stream; open
 	// another stream in time.
 	TokenExpiresMs uint64 `protobuf:"varint,7,opt,name=token_expires_ms,json=tokenExpiresMs,proto3" json:"token_expires_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// One for each of the request's `find_ids`, in order.
+	FoundIds      []*FoundId `protobuf:"bytes,20,rep,name=found_ids,json=foundIds,proto3" json:"found_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1122,7 +1350,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1135,7 +1363,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PublishResponse) GetRequest() uint64 {
@@ -1187,6 +1415,13 @@ func (x *PublishResponse) GetTokenExpiresMs() uint64 {
 	return 0
 }
 
+func (x *PublishResponse) GetFoundIds() []*FoundId {
+	if x != nil {
+		return x.FoundIds
+	}
+	return nil
+}
+
 // A failed request of a stream.
 type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1207,7 +1442,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1219,7 +1454,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1232,7 +1467,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Failure) GetCode() string {
@@ -1293,7 +1528,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1540,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1553,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Delivery) GetSequence() uint64 {
@@ -1416,7 +1651,7 @@ type StoredMessage struct {
 
 func (x *StoredMessage) Reset() {
 	*x = StoredMessage{}
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1428,7 +1663,7 @@ func (x *StoredMessage) String() string {
 func (*StoredMessage) ProtoMessage() {}
 
 func (x *StoredMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1441,7 +1676,7 @@ func (x *StoredMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMessage.ProtoReflect.Descriptor instead.
 func (*StoredMessage) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StoredMessage) GetUser() string {
@@ -1486,6 +1721,71 @@ func (x *StoredMessage) GetBody() []byte {
 	return nil
 }
 
+// A sequence, with the room and the history (see RestoreService) that give it its meaning. As text, it is
+// ROOM_ID-HISTORY-SEQUENCE, with the id in hexadecimal and the numbers in decimal.
+type Position struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The room (16 bytes).
+	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
+	// The history in which the sequence was read.
+	History uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
+	// The sequence.
+	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Position) Reset() {
+	*x = Position{}
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Position) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Position) ProtoMessage() {}
+
+func (x *Position) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Position.ProtoReflect.Descriptor instead.
+func (*Position) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Position) GetRoomId() []byte {
+	if x != nil {
+		return x.RoomId
+	}
+	return nil
+}
+
+func (x *Position) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
+func (x *Position) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
 // The position in one room.
 type RoomPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1499,7 +1799,7 @@ type RoomPosition struct {
 
 func (x *RoomPosition) Reset() {
 	*x = RoomPosition{}
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1811,7 @@ func (x *RoomPosition) String() string {
 func (*RoomPosition) ProtoMessage() {}
 
 func (x *RoomPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1824,7 @@ func (x *RoomPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomPosition.ProtoReflect.Descriptor instead.
 func (*RoomPosition) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RoomPosition) GetRoomId() []byte {
@@ -1559,7 +1859,7 @@ type StartFrom struct {
 
 func (x *StartFrom) Reset() {
 	*x = StartFrom{}
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1571,7 +1871,7 @@ func (x *StartFrom) String() string {
 func (*StartFrom) ProtoMessage() {}
 
 func (x *StartFrom) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1584,7 +1884,7 @@ func (x *StartFrom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartFrom.ProtoReflect.Descriptor instead.
 func (*StartFrom) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StartFrom) GetFrom() isStartFrom_From {
@@ -1671,7 +1971,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1983,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1996,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
 }
 
 // Starts at the lowest sequence that can be read.
@@ -1708,7 +2008,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +2020,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +2033,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
 }
 
 // Opens a subscription.
@@ -1760,14 +2060,18 @@ type SubscribeRequest struct {
 	History *uint64 `protobuf:"fixed64,6,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
 	// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
-	EntriesMax    uint32 `protobuf:"varint,7,opt,name=entries_max,json=entriesMax,proto3" json:"entries_max,omitempty"`
+	EntriesMax uint32 `protobuf:"varint,7,opt,name=entries_max,json=entriesMax,proto3" json:"entries_max,omitempty"`
+	// For rooms of `resume`: the first sequence that the subscriber has read in a history other than 0, or 1 if it cannot
+	// tell. If the cluster does not know `history` (see FindCutResponse.is_history_unknown), a room continues there at the
+	// latest.
+	RestoredFrom  []*RoomPosition `protobuf:"bytes,8,rep,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +2083,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +2096,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubscribeRequest) GetFilter() string {
@@ -1844,6 +2148,13 @@ func (x *SubscribeRequest) GetEntriesMax() uint32 {
 	return 0
 }
 
+func (x *SubscribeRequest) GetRestoredFrom() []*RoomPosition {
+	if x != nil {
+		return x.RestoredFrom
+	}
+	return nil
+}
+
 // An item of a subscription.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1862,7 +2173,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1874,7 +2185,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1887,7 +2198,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -1984,7 +2295,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1996,7 +2307,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2009,7 +2320,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -2044,7 +2355,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2367,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2380,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -2091,7 +2402,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2414,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2427,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -2143,7 +2454,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2155,7 +2466,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2168,7 +2479,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -2201,14 +2512,17 @@ type FetchRangeRequest struct {
 	FromSequence uint64 `protobuf:"varint,2,opt,name=from_sequence,json=fromSequence,proto3" json:"from_sequence,omitempty"`
 	// Largest number of entries; 0 = 100, no more than 1,000. Fewer are returned if they would exceed 4 MiB; none only
 	// at the head.
-	CountMax      uint32 `protobuf:"varint,3,opt,name=count_max,json=countMax,proto3" json:"count_max,omitempty"`
+	CountMax uint32 `protobuf:"varint,3,opt,name=count_max,json=countMax,proto3" json:"count_max,omitempty"`
+	// Requests a page, for which `from_sequence` and `count_max` are ignored. Older nodes ignore this field instead, and
+	// answer without FetchRangeResponse.page.
+	Page          *PageRequest `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2534,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2547,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -2257,22 +2571,239 @@ func (x *FetchRangeRequest) GetCountMax() uint32 {
 	return 0
 }
 
+func (x *FetchRangeRequest) GetPage() *PageRequest {
+	if x != nil {
+		return x.Page
+	}
+	return nil
+}
+
+// Requests the messages and roster events on one side of a start. Parts of blobs, and expired and erased messages, are left
+// out. The page reflects all changes that were acknowledged before the call. Guests cannot read pages.
+type PageRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Exactly one of these. A forward page includes the entry at its start, and a backward page ends before it.
+	//
+	// Types that are valid to be assigned to Start:
+	//
+	//	*PageRequest_From
+	//	*PageRequest_Position
+	Start isPageRequest_Start `protobuf_oneof:"start"`
+	// Reads towards the floor. A start below the floor then gives an empty page.
+	Backward bool `protobuf:"varint,3,opt,name=backward,proto3" json:"backward,omitempty"`
+	// A forward page whose start was deleted begins at the floor, instead of failing with OUT_OF_RANGE.
+	SkipDeleted bool `protobuf:"varint,4,opt,name=skip_deleted,json=skipDeleted,proto3" json:"skip_deleted,omitempty"`
+	// Maximum number of messages; 0 only checks the start. A node also limits the bytes of a page and the entries that it
+	// scans, so a page may have fewer messages, or none, before its end.
+	MessagesMax uint64 `protobuf:"varint,5,opt,name=messages_max,json=messagesMax,proto3" json:"messages_max,omitempty"`
+	// Counts the messages without returning any entry.
+	CountOnly     bool `protobuf:"varint,6,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PageRequest) Reset() {
+	*x = PageRequest{}
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PageRequest) ProtoMessage() {}
+
+func (x *PageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
+func (*PageRequest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *PageRequest) GetStart() isPageRequest_Start {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *PageRequest) GetFrom() *StartFrom {
+	if x != nil {
+		if x, ok := x.Start.(*PageRequest_From); ok {
+			return x.From
+		}
+	}
+	return nil
+}
+
+func (x *PageRequest) GetPosition() *Position {
+	if x != nil {
+		if x, ok := x.Start.(*PageRequest_Position); ok {
+			return x.Position
+		}
+	}
+	return nil
+}
+
+func (x *PageRequest) GetBackward() bool {
+	if x != nil {
+		return x.Backward
+	}
+	return false
+}
+
+func (x *PageRequest) GetSkipDeleted() bool {
+	if x != nil {
+		return x.SkipDeleted
+	}
+	return false
+}
+
+func (x *PageRequest) GetMessagesMax() uint64 {
+	if x != nil {
+		return x.MessagesMax
+	}
+	return 0
+}
+
+func (x *PageRequest) GetCountOnly() bool {
+	if x != nil {
+		return x.CountOnly
+	}
+	return false
+}
+
+type isPageRequest_Start interface {
+	isPageRequest_Start()
+}
+
+type PageRequest_From struct {
+	// A start that is taken as it is.
+	From *StartFrom `protobuf:"bytes,1,opt,name=from,proto3,oneof"`
+}
+
+type PageRequest_Position struct {
+	// A start that is checked. If it is of another room, the call fails with ROOM_CLOSED. If a restore has lost entries
+	// before it, the call fails with OUT_OF_RANGE, and the error's `expected` is the sequence to continue at.
+	Position *Position `protobuf:"bytes,2,opt,name=position,proto3,oneof"`
+}
+
+func (*PageRequest_From) isPageRequest_Start() {}
+
+func (*PageRequest_Position) isPageRequest_Start() {}
+
+// The sequences that a page covers.
+type PageExtent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The room, with the history of the sequences.
+	Room *Room `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	// The first sequence, which is the start of the next backward page.
+	FirstSequence uint64 `protobuf:"varint,2,opt,name=first_sequence,json=firstSequence,proto3" json:"first_sequence,omitempty"`
+	// The sequence after the last, which is the start of the next forward page.
+	NextSequence uint64 `protobuf:"varint,3,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
+	// Number of messages.
+	Messages uint64 `protobuf:"varint,4,opt,name=messages,proto3" json:"messages,omitempty"`
+	// The page has reached the head, or the floor if it is a backward page.
+	AtEnd         bool `protobuf:"varint,5,opt,name=at_end,json=atEnd,proto3" json:"at_end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PageExtent) Reset() {
+	*x = PageExtent{}
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PageExtent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PageExtent) ProtoMessage() {}
+
+func (x *PageExtent) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
+func (*PageExtent) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *PageExtent) GetRoom() *Room {
+	if x != nil {
+		return x.Room
+	}
+	return nil
+}
+
+func (x *PageExtent) GetFirstSequence() uint64 {
+	if x != nil {
+		return x.FirstSequence
+	}
+	return 0
+}
+
+func (x *PageExtent) GetNextSequence() uint64 {
+	if x != nil {
+		return x.NextSequence
+	}
+	return 0
+}
+
+func (x *PageExtent) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *PageExtent) GetAtEnd() bool {
+	if x != nil {
+		return x.AtEnd
+	}
+	return false
+}
+
 // A range.
 type FetchRangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Consecutive entries.
+	// Entries in ascending order; consecutive ones, unless a page was requested.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// The lowest sequence that can be read.
 	Floor uint64 `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
 	// The highest sequence.
-	Head          uint64 `protobuf:"varint,3,opt,name=head,proto3" json:"head,omitempty"`
+	Head uint64 `protobuf:"varint,3,opt,name=head,proto3" json:"head,omitempty"`
+	// Set if a page was requested.
+	Page          *PageExtent `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2815,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2828,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -2321,6 +2852,13 @@ func (x *FetchRangeResponse) GetHead() uint64 {
 	return 0
 }
 
+func (x *FetchRangeResponse) GetPage() *PageExtent {
+	if x != nil {
+		return x.Page
+	}
+	return nil
+}
+
 var File_unibus_v1_message_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_message_proto_rawDesc = "" +
@@ -2328,17 +2866,30 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x17unibus/v1/message.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\x8c\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xbc\x01\n" +
 	"\x0fOutgoingMessage\x12+\n" +
 	"\aheaders\x18\x01 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\x12\x12\n" +
 	"\x04part\x18\x03 \x01(\bR\x04part\x12$\n" +
-	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\"]\n" +
+	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12.\n" +
+	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\"\xe5\x01\n" +
 	"\tMessageId\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1b\n" +
 	"\troom_wide\x18\x02 \x01(\bR\broomWide\x12\x1f\n" +
 	"\vproducer_id\x18\x03 \x01(\fR\n" +
-	"producerId\"\xa1\x01\n" +
+	"producerId\x12\x1d\n" +
+	"\n" +
+	"batch_size\x18\x04 \x01(\rR\tbatchSize\x12\x1f\n" +
+	"\vbatch_index\x18\x05 \x01(\rR\n" +
+	"batchIndex\x120\n" +
+	"\x06digest\x18\x06 \x01(\v2\x18.unibus.v1.ContentDigestR\x06digest\x12\x14\n" +
+	"\x05alias\x18\a \x01(\tR\x05alias\">\n" +
+	"\rContentDigest\x12\x17\n" +
+	"\akey_tag\x18\x01 \x01(\x06R\x06keyTag\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value\"d\n" +
+	"\aFoundId\x12&\n" +
+	"\x04runs\x18\x01 \x03(\v2\x12.unibus.v1.PartRunR\x04runs\x121\n" +
+	"\acontent\x18\x02 \x01(\x0e2\x17.unibus.v1.ContentMatchR\acontent\"\xa1\x01\n" +
 	"\x04Blob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12(\n" +
@@ -2378,7 +2929,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04body\x18\n" +
 	" \x01(\fR\x04body\x12!\n" +
 	"\fattached_key\x18\v \x01(\fR\vattachedKey\x12#\n" +
-	"\rattached_hash\x18\f \x01(\fR\fattachedHash\"\xc6\x02\n" +
+	"\rattached_hash\x18\f \x01(\fR\fattachedHash\"\xf7\x02\n" +
 	"\x0ePublishRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x12\x17\n" +
 	"\aroom_id\x18\x02 \x01(\fR\x06roomId\x12\x1f\n" +
@@ -2391,7 +2942,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x05token\x18\b \x01(\fR\x05token\x12\"\n" +
 	"\ftraceparents\x18\t \x03(\tR\ftraceparents\x12\x15\n" +
 	"\x06ttl_ms\x18\n" +
-	" \x01(\x04R\x05ttlMs\"\x94\x02\n" +
+	" \x01(\x04R\x05ttlMs\x12/\n" +
+	"\bfind_ids\x18\x14 \x03(\v2\x14.unibus.v1.MessageIdR\afindIds\"\x94\x02\n" +
 	"\x0ePublishOutcome\x12!\n" +
 	"\ffirst_number\x18\x01 \x01(\x04R\vfirstNumber\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12+\n" +
@@ -2409,7 +2961,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
 	"\bexpected\x18\x03 \x01(\x04R\bexpected\x12\x14\n" +
 	"\x05floor\x18\x04 \x01(\x04R\x05floor\x12\x12\n" +
-	"\x04head\x18\x05 \x01(\x04R\x04head\"\x83\x02\n" +
+	"\x04head\x18\x05 \x01(\x04R\x04head\"\xb4\x02\n" +
 	"\x0fPublishResponse\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x125\n" +
 	"\boutcomes\x18\x02 \x03(\v2\x19.unibus.v1.PublishOutcomeR\boutcomes\x12\x17\n" +
@@ -2417,7 +2969,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06leader\x18\x04 \x01(\x04R\x06leader\x12\x16\n" +
 	"\x06voters\x18\x05 \x01(\rR\x06voters\x12,\n" +
 	"\afailure\x18\x06 \x01(\v2\x12.unibus.v1.FailureR\afailure\x12(\n" +
-	"\x10token_expires_ms\x18\a \x01(\x04R\x0etokenExpiresMs\"\x8d\x01\n" +
+	"\x10token_expires_ms\x18\a \x01(\x04R\x0etokenExpiresMs\x12/\n" +
+	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\"\x8d\x01\n" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x18\n" +
@@ -2438,7 +2991,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"producerId\x12\x16\n" +
 	"\x06number\x18\x04 \x01(\x04R\x06number\x12+\n" +
 	"\aheaders\x18\x05 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
-	"\x04body\x18\x06 \x01(\fR\x04body\"L\n" +
+	"\x04body\x18\x06 \x01(\fR\x04body\"Y\n" +
+	"\bPosition\x12\x17\n" +
+	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x18\n" +
+	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"L\n" +
 	"\fRoomPosition\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12#\n" +
 	"\rnext_sequence\x18\x02 \x01(\x04R\fnextSequence\"\xac\x01\n" +
@@ -2450,7 +3007,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\x93\x02\n" +
+	"\bEarliest\"\xd1\x02\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
@@ -2459,7 +3016,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\x05 \x01(\rR\vheartbeatMs\x12\x1d\n" +
 	"\ahistory\x18\x06 \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x1f\n" +
 	"\ventries_max\x18\a \x01(\rR\n" +
-	"entriesMaxB\n" +
+	"entriesMax\x12<\n" +
+	"\rrestored_from\x18\b \x03(\v2\x17.unibus.v1.RoomPositionR\frestoredFromB\n" +
 	"\n" +
 	"\b_history\"\xf1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
@@ -2481,17 +3039,39 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\aRestore\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x06R\ahistory\x12+\n" +
 	"\x04cuts\x18\x02 \x03(\v2\x17.unibus.v1.RoomPositionR\x04cuts\x12(\n" +
-	"\x10missing_room_ids\x18\x03 \x03(\fR\x0emissingRoomIds\"}\n" +
+	"\x10missing_room_ids\x18\x03 \x03(\fR\x0emissingRoomIds\"\xa9\x01\n" +
 	"\x11FetchRangeRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12#\n" +
 	"\rfrom_sequence\x18\x02 \x01(\x04R\ffromSequence\x12\x1b\n" +
-	"\tcount_max\x18\x03 \x01(\rR\bcountMax\"s\n" +
+	"\tcount_max\x18\x03 \x01(\rR\bcountMax\x12*\n" +
+	"\x04page\x18\x04 \x01(\v2\x16.unibus.v1.PageRequestR\x04page\"\xf6\x01\n" +
+	"\vPageRequest\x12*\n" +
+	"\x04from\x18\x01 \x01(\v2\x14.unibus.v1.StartFromH\x00R\x04from\x121\n" +
+	"\bposition\x18\x02 \x01(\v2\x13.unibus.v1.PositionH\x00R\bposition\x12\x1a\n" +
+	"\bbackward\x18\x03 \x01(\bR\bbackward\x12!\n" +
+	"\fskip_deleted\x18\x04 \x01(\bR\vskipDeleted\x12!\n" +
+	"\fmessages_max\x18\x05 \x01(\x04R\vmessagesMax\x12\x1d\n" +
+	"\n" +
+	"count_only\x18\x06 \x01(\bR\tcountOnlyB\a\n" +
+	"\x05start\"\xb0\x01\n" +
+	"\n" +
+	"PageExtent\x12#\n" +
+	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12%\n" +
+	"\x0efirst_sequence\x18\x02 \x01(\x04R\rfirstSequence\x12#\n" +
+	"\rnext_sequence\x18\x03 \x01(\x04R\fnextSequence\x12\x1a\n" +
+	"\bmessages\x18\x04 \x01(\x04R\bmessages\x12\x15\n" +
+	"\x06at_end\x18\x05 \x01(\bR\x05atEnd\"\x9e\x01\n" +
 	"\x12FetchRangeResponse\x123\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x13.unibus.v1.DeliveryR\n" +
 	"deliveries\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x12\n" +
-	"\x04head\x18\x03 \x01(\x04R\x04head2\xb3\x02\n" +
+	"\x04head\x18\x03 \x01(\x04R\x04head\x12)\n" +
+	"\x04page\x18\x04 \x01(\v2\x15.unibus.v1.PageExtentR\x04page*b\n" +
+	"\fContentMatch\x12\x1d\n" +
+	"\x19CONTENT_MATCH_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12CONTENT_MATCH_SAME\x10\x01\x12\x1b\n" +
+	"\x17CONTENT_MATCH_DIFFERENT\x10\x022\xb3\x02\n" +
 	"\x0eMessageService\x12@\n" +
 	"\aPublish\x12\x19.unibus.v1.PublishRequest\x1a\x1a.unibus.v1.PublishResponse\x12J\n" +
 	"\rPublishStream\x12\x19.unibus.v1.PublishRequest\x1a\x1a.unibus.v1.PublishResponse(\x010\x01\x12H\n" +
@@ -2512,81 +3092,101 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_message_proto_rawDescData
 }
 
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_unibus_v1_message_proto_goTypes = []any{
-	(*Header)(nil),             // 0: unibus.v1.Header
-	(*OutgoingMessage)(nil),    // 1: unibus.v1.OutgoingMessage
-	(*MessageId)(nil),          // 2: unibus.v1.MessageId
-	(*Blob)(nil),               // 3: unibus.v1.Blob
-	(*PartRun)(nil),            // 4: unibus.v1.PartRun
-	(*SealedBody)(nil),         // 5: unibus.v1.SealedBody
-	(*SealedContent)(nil),      // 6: unibus.v1.SealedContent
-	(*PublishRequest)(nil),     // 7: unibus.v1.PublishRequest
-	(*PublishOutcome)(nil),     // 8: unibus.v1.PublishOutcome
-	(*Stored)(nil),             // 9: unibus.v1.Stored
-	(*Accepted)(nil),           // 10: unibus.v1.Accepted
-	(*Reject)(nil),             // 11: unibus.v1.Reject
-	(*PublishResponse)(nil),    // 12: unibus.v1.PublishResponse
-	(*Failure)(nil),            // 13: unibus.v1.Failure
-	(*Delivery)(nil),           // 14: unibus.v1.Delivery
-	(*StoredMessage)(nil),      // 15: unibus.v1.StoredMessage
-	(*RoomPosition)(nil),       // 16: unibus.v1.RoomPosition
-	(*StartFrom)(nil),          // 17: unibus.v1.StartFrom
-	(*Latest)(nil),             // 18: unibus.v1.Latest
-	(*Earliest)(nil),           // 19: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),   // 20: unibus.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),  // 21: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),      // 22: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),           // 23: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),          // 24: unibus.v1.Heartbeat
-	(*Restore)(nil),            // 25: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),  // 26: unibus.v1.FetchRangeRequest
-	(*FetchRangeResponse)(nil), // 27: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),        // 28: unibus.v1.RosterEntry
-	(*RoomRef)(nil),            // 29: unibus.v1.RoomRef
+	(ContentMatch)(0),          // 0: unibus.v1.ContentMatch
+	(*Header)(nil),             // 1: unibus.v1.Header
+	(*OutgoingMessage)(nil),    // 2: unibus.v1.OutgoingMessage
+	(*MessageId)(nil),          // 3: unibus.v1.MessageId
+	(*ContentDigest)(nil),      // 4: unibus.v1.ContentDigest
+	(*FoundId)(nil),            // 5: unibus.v1.FoundId
+	(*Blob)(nil),               // 6: unibus.v1.Blob
+	(*PartRun)(nil),            // 7: unibus.v1.PartRun
+	(*SealedBody)(nil),         // 8: unibus.v1.SealedBody
+	(*SealedContent)(nil),      // 9: unibus.v1.SealedContent
+	(*PublishRequest)(nil),     // 10: unibus.v1.PublishRequest
+	(*PublishOutcome)(nil),     // 11: unibus.v1.PublishOutcome
+	(*Stored)(nil),             // 12: unibus.v1.Stored
+	(*Accepted)(nil),           // 13: unibus.v1.Accepted
+	(*Reject)(nil),             // 14: unibus.v1.Reject
+	(*PublishResponse)(nil),    // 15: unibus.v1.PublishResponse
+	(*Failure)(nil),            // 16: unibus.v1.Failure
+	(*Delivery)(nil),           // 17: unibus.v1.Delivery
+	(*StoredMessage)(nil),      // 18: unibus.v1.StoredMessage
+	(*Position)(nil),           // 19: unibus.v1.Position
+	(*RoomPosition)(nil),       // 20: unibus.v1.RoomPosition
+	(*StartFrom)(nil),          // 21: unibus.v1.StartFrom
+	(*Latest)(nil),             // 22: unibus.v1.Latest
+	(*Earliest)(nil),           // 23: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),   // 24: unibus.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),  // 25: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),      // 26: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),           // 27: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),          // 28: unibus.v1.Heartbeat
+	(*Restore)(nil),            // 29: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),  // 30: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),        // 31: unibus.v1.PageRequest
+	(*PageExtent)(nil),         // 32: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil), // 33: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),        // 34: unibus.v1.RosterEntry
+	(*RoomRef)(nil),            // 35: unibus.v1.RoomRef
+	(*Room)(nil),               // 36: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
-	0,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
-	2,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
-	4,  // 2: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
-	1,  // 3: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
-	9,  // 4: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
-	9,  // 5: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
-	11, // 6: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
-	10, // 7: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
-	8,  // 8: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
-	13, // 9: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
-	15, // 10: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	28, // 11: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
-	15, // 12: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
-	0,  // 13: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
-	18, // 14: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
-	19, // 15: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
-	17, // 16: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
-	16, // 17: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	22, // 18: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	23, // 19: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	24, // 20: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	22, // 21: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	14, // 22: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	16, // 23: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	25, // 24: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	16, // 25: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	29, // 26: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	14, // 27: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	7,  // 28: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	7,  // 29: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	20, // 30: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	26, // 31: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	12, // 32: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	12, // 33: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	21, // 34: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	27, // 35: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	32, // [32:36] is the sub-list for method output_type
-	28, // [28:32] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	1,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
+	3,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
+	19, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
+	4,  // 3: unibus.v1.MessageId.digest:type_name -> unibus.v1.ContentDigest
+	7,  // 4: unibus.v1.FoundId.runs:type_name -> unibus.v1.PartRun
+	0,  // 5: unibus.v1.FoundId.content:type_name -> unibus.v1.ContentMatch
+	7,  // 6: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
+	2,  // 7: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
+	3,  // 8: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
+	12, // 9: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
+	12, // 10: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
+	14, // 11: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
+	13, // 12: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
+	11, // 13: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
+	16, // 14: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
+	5,  // 15: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
+	18, // 16: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
+	34, // 17: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	18, // 18: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
+	1,  // 19: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
+	22, // 20: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
+	23, // 21: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
+	21, // 22: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
+	20, // 23: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
+	20, // 24: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.RoomPosition
+	26, // 25: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	27, // 26: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	28, // 27: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	26, // 28: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	17, // 29: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	20, // 30: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	29, // 31: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	20, // 32: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	35, // 33: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	31, // 34: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	21, // 35: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	19, // 36: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	36, // 37: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	17, // 38: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	32, // 39: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	10, // 40: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	10, // 41: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	24, // 42: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	30, // 43: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	15, // 44: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	15, // 45: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	25, // 46: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	33, // 47: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	44, // [44:48] is the sub-list for method output_type
+	40, // [40:44] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -2595,43 +3195,48 @@ func file_unibus_v1_message_proto_init() {
 		return
 	}
 	file_unibus_v1_room_proto_init()
-	file_unibus_v1_message_proto_msgTypes[5].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[8].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[7].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[10].OneofWrappers = []any{
 		(*PublishOutcome_Stored)(nil),
 		(*PublishOutcome_Duplicate)(nil),
 		(*PublishOutcome_Reject)(nil),
 		(*PublishOutcome_Accepted)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[14].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[16].OneofWrappers = []any{
 		(*Delivery_Message)(nil),
 		(*Delivery_Roster)(nil),
 		(*Delivery_Part)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[17].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[20].OneofWrappers = []any{
 		(*StartFrom_Latest)(nil),
 		(*StartFrom_Earliest)(nil),
 		(*StartFrom_Sequence)(nil),
 		(*StartFrom_TimeMs)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[20].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[21].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[23].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[24].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
+	}
+	file_unibus_v1_message_proto_msgTypes[30].OneofWrappers = []any{
+		(*PageRequest_From)(nil),
+		(*PageRequest_Position)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   28,
+			NumEnums:      1,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_unibus_v1_message_proto_goTypes,
 		DependencyIndexes: file_unibus_v1_message_proto_depIdxs,
+		EnumInfos:         file_unibus_v1_message_proto_enumTypes,
 		MessageInfos:      file_unibus_v1_message_proto_msgTypes,
 	}.Build()
 	File_unibus_v1_message_proto = out.File

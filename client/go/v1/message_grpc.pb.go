@@ -71,7 +71,8 @@ type MessageServiceClient interface {
 	// streams; one more is refused (QUOTA_EXCEEDED), and needs another connection.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 	// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
-	// the sequence of each entry that another user has written.
+	// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
+	// direction.
 	FetchRange(ctx context.Context, in *FetchRangeRequest, opts ...grpc.CallOption) (*FetchRangeResponse, error)
 }
 
@@ -181,7 +182,8 @@ type MessageServiceServer interface {
 	// streams; one more is refused (QUOTA_EXCEEDED), and needs another connection.
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
-	// the sequence of each entry that another user has written.
+	// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
+	// direction.
 	FetchRange(context.Context, *FetchRangeRequest) (*FetchRangeResponse, error)
 	mustEmbedUnimplementedMessageServiceServer()
 }

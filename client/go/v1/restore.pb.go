@@ -158,9 +158,12 @@ type FindCutResponse struct {
 	// It is never below the room's floor.
 	Sequence *uint64 `protobuf:"varint,1,opt,name=sequence,proto3,oneof" json:"sequence,omitempty"`
 	// The current history.
-	History       uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	History uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
+	// The caller's history began with a restore that a later one has lost. If that later one used a newer backup, entries
+	// below `sequence` differ too.
+	IsHistoryUnknown bool `protobuf:"varint,3,opt,name=is_history_unknown,json=isHistoryUnknown,proto3" json:"is_history_unknown,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *FindCutResponse) Reset() {
@@ -205,6 +208,13 @@ func (x *FindCutResponse) GetHistory() uint64 {
 		return x.History
 	}
 	return 0
+}
+
+func (x *FindCutResponse) GetIsHistoryUnknown() bool {
+	if x != nil {
+		return x.IsHistoryUnknown
+	}
+	return false
 }
 
 // Lists the restores.
@@ -397,10 +407,11 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"signatures\"R\n" +
 	"\x0eFindCutRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x18\n" +
-	"\ahistory\x18\x02 \x01(\x06R\ahistory\"Y\n" +
+	"\ahistory\x18\x02 \x01(\x06R\ahistory\"\x87\x01\n" +
 	"\x0fFindCutResponse\x12\x1f\n" +
 	"\bsequence\x18\x01 \x01(\x04H\x00R\bsequence\x88\x01\x01\x12\x18\n" +
-	"\ahistory\x18\x02 \x01(\x06R\ahistoryB\v\n" +
+	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12,\n" +
+	"\x12is_history_unknown\x18\x03 \x01(\bR\x10isHistoryUnknownB\v\n" +
 	"\t_sequence\"\x15\n" +
 	"\x13ListRestoresRequest\"d\n" +
 	"\x14ListRestoresResponse\x12\x18\n" +

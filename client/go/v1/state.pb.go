@@ -815,7 +815,11 @@ type WriteStateRequest struct {
 	// first answer. Empty = a repeated request is a new write.
 	WriterId []byte `protobuf:"bytes,7,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`
 	// Higher than that of the writer's previous request. A lower one is refused (OUT_OF_ORDER).
-	Number        uint64 `protobuf:"varint,8,opt,name=number,proto3" json:"number,omitempty"`
+	Number uint64 `protobuf:"varint,8,opt,name=number,proto3" json:"number,omitempty"`
+	// For the put of a schedule: an id under which it is put only once, even if it has fired or was removed since. These
+	// ids are separate from those of published messages, and remembered for as long. In a plaintext room, another digest
+	// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
+	Id            *MessageId `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -906,6 +910,13 @@ func (x *WriteStateRequest) GetNumber() uint64 {
 	return 0
 }
 
+func (x *WriteStateRequest) GetId() *MessageId {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
 // The answer to a write.
 type WriteStateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -921,7 +932,9 @@ type WriteStateResponse struct {
 	// If locks are paused: the remaining time in milliseconds.
 	PausedMs uint64 `protobuf:"varint,5,opt,name=paused_ms,json=pausedMs,proto3" json:"paused_ms,omitempty"`
 	// Node that leads the room's shard; 0 if unknown. Calls there are fastest.
-	Leader        uint64 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	Leader uint64 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
+	Duplicate     *ContentMatch `protobuf:"varint,7,opt,name=duplicate,proto3,enum=unibus.v1.ContentMatch,oneof" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -996,6 +1009,13 @@ func (x *WriteStateResponse) GetLeader() uint64 {
 		return x.Leader
 	}
 	return 0
+}
+
+func (x *WriteStateResponse) GetDuplicate() ContentMatch {
+	if x != nil && x.Duplicate != nil {
+		return *x.Duplicate
+	}
+	return ContentMatch_CONTENT_MATCH_UNSPECIFIED
 }
 
 // Requests an entry.
@@ -1716,7 +1736,7 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	" \x01(\tR\tsuspended\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04lock\x18\x01 \x01(\tR\x04lock\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"\xb0\x02\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"\xd6\x02\n" +
 	"\x11WriteStateRequest\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.unibus.v1.StateKindR\x04kind\x12\x12\n" +
@@ -1726,15 +1746,19 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"ifRevision\x88\x01\x01\x12&\n" +
 	"\x05fence\x18\x06 \x01(\v2\x10.unibus.v1.FenceR\x05fence\x12\x1b\n" +
 	"\twriter_id\x18\a \x01(\fR\bwriterId\x12\x16\n" +
-	"\x06number\x18\b \x01(\x04R\x06numberB\x0e\n" +
-	"\f_if_revision\"\xcb\x01\n" +
+	"\x06number\x18\b \x01(\x04R\x06number\x12$\n" +
+	"\x02id\x18\t \x01(\v2\x14.unibus.v1.MessageIdR\x02idB\x0e\n" +
+	"\f_if_revision\"\x95\x02\n" +
 	"\x12WriteStateResponse\x121\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x17.unibus.v1.WriteOutcomeR\aoutcome\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x1a\n" +
 	"\bposition\x18\x03 \x01(\x04R\bposition\x12\x15\n" +
 	"\x06due_ms\x18\x04 \x01(\x04R\x05dueMs\x12\x1b\n" +
 	"\tpaused_ms\x18\x05 \x01(\x04R\bpausedMs\x12\x16\n" +
-	"\x06leader\x18\x06 \x01(\x04R\x06leader\"h\n" +
+	"\x06leader\x18\x06 \x01(\x04R\x06leader\x12:\n" +
+	"\tduplicate\x18\a \x01(\x0e2\x17.unibus.v1.ContentMatchH\x00R\tduplicate\x88\x01\x01B\f\n" +
+	"\n" +
+	"_duplicate\"h\n" +
 	"\x0fGetStateRequest\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.unibus.v1.StateKindR\x04kind\x12\x12\n" +
@@ -1837,7 +1861,9 @@ var file_unibus_v1_state_proto_goTypes = []any{
 	(*FindMissingWrapsResponse)(nil), // 21: unibus.v1.FindMissingWrapsResponse
 	(*Header)(nil),                   // 22: unibus.v1.Header
 	(*ActorProof)(nil),               // 23: unibus.v1.ActorProof
-	(*StoredKeyring)(nil),            // 24: unibus.v1.StoredKeyring
+	(*MessageId)(nil),                // 24: unibus.v1.MessageId
+	(ContentMatch)(0),                // 25: unibus.v1.ContentMatch
+	(*StoredKeyring)(nil),            // 26: unibus.v1.StoredKeyring
 }
 var file_unibus_v1_state_proto_depIdxs = []int32{
 	3,  // 0: unibus.v1.Timetable.calendar:type_name -> unibus.v1.Calendar
@@ -1851,33 +1877,35 @@ var file_unibus_v1_state_proto_depIdxs = []int32{
 	0,  // 8: unibus.v1.WriteStateRequest.kind:type_name -> unibus.v1.StateKind
 	6,  // 9: unibus.v1.WriteStateRequest.content:type_name -> unibus.v1.StateContent
 	8,  // 10: unibus.v1.WriteStateRequest.fence:type_name -> unibus.v1.Fence
-	1,  // 11: unibus.v1.WriteStateResponse.outcome:type_name -> unibus.v1.WriteOutcome
-	0,  // 12: unibus.v1.GetStateRequest.kind:type_name -> unibus.v1.StateKind
-	7,  // 13: unibus.v1.GetStateResponse.entry:type_name -> unibus.v1.StateEntry
-	0,  // 14: unibus.v1.ListStateRequest.kind:type_name -> unibus.v1.StateKind
-	7,  // 15: unibus.v1.ListStateResponse.entries:type_name -> unibus.v1.StateEntry
-	0,  // 16: unibus.v1.WatchStateRequest.kind:type_name -> unibus.v1.StateKind
-	7,  // 17: unibus.v1.WatchStateResponse.changes:type_name -> unibus.v1.StateEntry
-	8,  // 18: unibus.v1.RenewLockRequest.fence:type_name -> unibus.v1.Fence
-	24, // 19: unibus.v1.MissingWraps.keyring:type_name -> unibus.v1.StoredKeyring
-	20, // 20: unibus.v1.FindMissingWrapsResponse.keyrings:type_name -> unibus.v1.MissingWraps
-	9,  // 21: unibus.v1.StateService.WriteState:input_type -> unibus.v1.WriteStateRequest
-	11, // 22: unibus.v1.StateService.GetState:input_type -> unibus.v1.GetStateRequest
-	13, // 23: unibus.v1.StateService.ListState:input_type -> unibus.v1.ListStateRequest
-	15, // 24: unibus.v1.StateService.WatchState:input_type -> unibus.v1.WatchStateRequest
-	17, // 25: unibus.v1.StateService.RenewLock:input_type -> unibus.v1.RenewLockRequest
-	19, // 26: unibus.v1.StateService.FindMissingWraps:input_type -> unibus.v1.FindMissingWrapsRequest
-	10, // 27: unibus.v1.StateService.WriteState:output_type -> unibus.v1.WriteStateResponse
-	12, // 28: unibus.v1.StateService.GetState:output_type -> unibus.v1.GetStateResponse
-	14, // 29: unibus.v1.StateService.ListState:output_type -> unibus.v1.ListStateResponse
-	16, // 30: unibus.v1.StateService.WatchState:output_type -> unibus.v1.WatchStateResponse
-	18, // 31: unibus.v1.StateService.RenewLock:output_type -> unibus.v1.RenewLockResponse
-	21, // 32: unibus.v1.StateService.FindMissingWraps:output_type -> unibus.v1.FindMissingWrapsResponse
-	27, // [27:33] is the sub-list for method output_type
-	21, // [21:27] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	24, // 11: unibus.v1.WriteStateRequest.id:type_name -> unibus.v1.MessageId
+	1,  // 12: unibus.v1.WriteStateResponse.outcome:type_name -> unibus.v1.WriteOutcome
+	25, // 13: unibus.v1.WriteStateResponse.duplicate:type_name -> unibus.v1.ContentMatch
+	0,  // 14: unibus.v1.GetStateRequest.kind:type_name -> unibus.v1.StateKind
+	7,  // 15: unibus.v1.GetStateResponse.entry:type_name -> unibus.v1.StateEntry
+	0,  // 16: unibus.v1.ListStateRequest.kind:type_name -> unibus.v1.StateKind
+	7,  // 17: unibus.v1.ListStateResponse.entries:type_name -> unibus.v1.StateEntry
+	0,  // 18: unibus.v1.WatchStateRequest.kind:type_name -> unibus.v1.StateKind
+	7,  // 19: unibus.v1.WatchStateResponse.changes:type_name -> unibus.v1.StateEntry
+	8,  // 20: unibus.v1.RenewLockRequest.fence:type_name -> unibus.v1.Fence
+	26, // 21: unibus.v1.MissingWraps.keyring:type_name -> unibus.v1.StoredKeyring
+	20, // 22: unibus.v1.FindMissingWrapsResponse.keyrings:type_name -> unibus.v1.MissingWraps
+	9,  // 23: unibus.v1.StateService.WriteState:input_type -> unibus.v1.WriteStateRequest
+	11, // 24: unibus.v1.StateService.GetState:input_type -> unibus.v1.GetStateRequest
+	13, // 25: unibus.v1.StateService.ListState:input_type -> unibus.v1.ListStateRequest
+	15, // 26: unibus.v1.StateService.WatchState:input_type -> unibus.v1.WatchStateRequest
+	17, // 27: unibus.v1.StateService.RenewLock:input_type -> unibus.v1.RenewLockRequest
+	19, // 28: unibus.v1.StateService.FindMissingWraps:input_type -> unibus.v1.FindMissingWrapsRequest
+	10, // 29: unibus.v1.StateService.WriteState:output_type -> unibus.v1.WriteStateResponse
+	12, // 30: unibus.v1.StateService.GetState:output_type -> unibus.v1.GetStateResponse
+	14, // 31: unibus.v1.StateService.ListState:output_type -> unibus.v1.ListStateResponse
+	16, // 32: unibus.v1.StateService.WatchState:output_type -> unibus.v1.WatchStateResponse
+	18, // 33: unibus.v1.StateService.RenewLock:output_type -> unibus.v1.RenewLockResponse
+	21, // 34: unibus.v1.StateService.FindMissingWraps:output_type -> unibus.v1.FindMissingWrapsResponse
+	29, // [29:35] is the sub-list for method output_type
+	23, // [23:29] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_state_proto_init() }
@@ -1895,6 +1923,7 @@ func file_unibus_v1_state_proto_init() {
 		(*Timetable_Calendar)(nil),
 	}
 	file_unibus_v1_state_proto_msgTypes[7].OneofWrappers = []any{}
+	file_unibus_v1_state_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -4,14 +4,19 @@
 use bytes::Bytes;
 use futures::future::{join, try_join};
 use futures::{Stream, stream};
+use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_machine::BATCH_IDS_LEVEL;
 use unibus_proto::code::Outcome;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::{Blob, Room};
+use unibus_proto::v1::{Blob, Header, Room};
 
+use super::compare::hash_of_file;
 use super::{Entry, Unibus, invalid, room_id};
+use crate::e2e::digest::ContentHash;
 use crate::{
-    BlobReader, BlobWriter, Client, Error, ErrorCode, Message, Platform, Received, RoomPublisher, TokioPlatform,
+    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received,
+    RoomPublisher, TokioPlatform,
 };
 
 /// Bytes that are read from a source at a time: one part of a file.
@@ -25,6 +30,8 @@ pub struct StoredFile {
     pub sequence: Sequence,
     /// The size of the file in bytes.
     pub size: u64,
+    /// Set if the room knew the file's [id](Unibus::begin_file_with_id), so that `sequence` is that of the first file.
+    pub duplicate: Option<Comparison>,
 }
 
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
@@ -33,6 +40,17 @@ pub struct FileWriter<'a, P: Platform = TokioPlatform> {
     upload: Upload<P>,
     publisher: &'a RoomPublisher<P>,
     parts: BlobWriter,
+    headers: Vec<Header>,
+    id: Option<FileId>,
+}
+
+/// The id of an upload, and what is needed to compare the file with an earlier one.
+struct FileId {
+    id: MessageId,
+    /// The sequence of the earlier file, if the room knew the id when the upload began.
+    first: Option<Sequence>,
+    content: digest::Context,
+    size: u64,
 }
 
 /// The beginning of an upload. Parts that the cluster has acknowledged are safe only while its history stays the same.
@@ -99,14 +117,43 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn put_file(
+    pub async fn put_file(&self, room: &str, name: &str, content: impl AsyncRead + Unpin) -> Result<StoredFile, Error> {
+        self.upload(room, name, None, content).await
+    }
+
+    /// Like [`put_file`](Self::put_file), for a file with an [id](Self::begin_file_with_id).
+    ///
+    /// Cancel safe: a cancelled call may have stored the file, and repeating it stores no second one.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let content = tokio::fs::File::open("report.pdf").await?;
+    /// bus.put_file_with_id("team.chat", "report.pdf", "report-may", content).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put_file_with_id(
         &self,
         room: &str,
         name: &str,
+        id: impl Into<MessageId>,
+        content: impl AsyncRead + Unpin,
+    ) -> Result<StoredFile, Error> {
+        self.upload(room, name, Some(id.into()), content).await
+    }
+
+    async fn upload(
+        &self,
+        room: &str,
+        name: &str,
+        id: Option<MessageId>,
         mut content: impl AsyncRead + Unpin,
     ) -> Result<StoredFile, Error> {
         let publisher = self.publisher(room).await?;
-        let mut writer = self.begin_file(&publisher, name).await?;
+        let mut writer = match id {
+            Some(id) => self.begin_file_with_id(&publisher, name, id).await?,
+            None => self.begin_file(&publisher, name).await?,
+        };
         let unread = |why| invalid(&format!("put {name} into {room}: read the content"), why);
         let mut buffer = vec![0; READ_BYTES];
         let mut is_consumed = false;
@@ -149,7 +196,42 @@ impl<P: Platform> Unibus<P> {
         let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
-        Ok(FileWriter { upload, publisher, parts })
+        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), id: None })
+    }
+
+    /// Like [`begin_file`](Self::begin_file), but if the room remembers the id, the writer sends nothing. It only hashes
+    /// the content, and [`finish`](FileWriter::finish) returns the first file as a [duplicate](StoredFile::duplicate).
+    /// In a plaintext room, another name, other headers or other content fail with `ID_REUSED`.
+    ///
+    /// A cluster below feature level 13 takes only the [id of a key](RoomPublisher::id_of_key). The parts are then sent
+    /// again, and a duplicate in a plaintext room has the sequence 0.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.chat").await?;
+    /// let mut writer = bus.begin_file_with_id(&publisher, "totals.csv", "totals-may").await?.header("month", "May");
+    /// println!("stored before: {}", writer.is_duplicate());
+    /// writer.write(b"month,total\n").await?;
+    /// let file = writer.finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn begin_file_with_id<'a>(
+        &self,
+        publisher: &'a RoomPublisher<P>,
+        name: &str,
+        id: impl Into<MessageId>,
+    ) -> Result<FileWriter<'a, P>, Error> {
+        let id = id.into();
+        id.check()?;
+        if id.producer().is_none() && publisher.publisher.level() < BATCH_IDS_LEVEL {
+            self.client.require_id_level(publisher.publisher.room_id(), BATCH_IDS_LEVEL, "ids of files").await?;
+        }
+        let (writer, first) = try_join(self.begin_file(publisher, name), Box::pin(publisher.sequence_of(&id))).await?;
+        let id = FileId { id, first, content: digest::Context::new(&digest::SHA256), size: 0 };
+        Ok(FileWriter { id: Some(id), ..writer })
     }
 
     /// Begins to download the file that the message at `sequence` names. The error is `INVALID` if there is no file
@@ -199,6 +281,21 @@ impl<P: Platform> Unibus<P> {
 }
 
 impl<P: Platform> FileWriter<'_, P> {
+    /// Adds a header to the message that names the file.
+    ///
+    /// See the example of [`Unibus::begin_file_with_id`].
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push(Header { name: name.into(), value: value.into() });
+        self
+    }
+
+    /// Returns whether the room knew the file's id when the upload began, so that nothing is sent.
+    ///
+    /// See the example of [`Unibus::begin_file_with_id`].
+    pub fn is_duplicate(&self) -> bool {
+        self.id.as_ref().is_some_and(|id| id.first.is_some())
+    }
+
     /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
     /// cannot keep the file.
     ///
@@ -212,7 +309,7 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub fn expect_size(&mut self, size: u64) -> Result<(), Error> {
-        self.parts.expect_size(size)
+        if self.is_duplicate() { Ok(()) } else { self.parts.expect_size(size) }
     }
 
     /// Appends bytes to the file, and waits while too many are in flight.
@@ -226,6 +323,13 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        if let Some(id) = &mut self.id {
+            id.content.update(bytes);
+            id.size += bytes.len() as u64;
+        }
+        if self.is_duplicate() {
+            return Ok(());
+        }
         let written = self.parts.write(bytes).await;
         self.upload.explain(written).await
     }
@@ -241,11 +345,49 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn finish(self) -> Result<StoredFile, Error> {
+    pub async fn finish(mut self) -> Result<StoredFile, Error> {
+        let Some(FileId { id, first, content, size }) = self.id.take() else { return self.publish(None).await };
         let publisher = self.publisher;
         let upload = self.upload.clone();
-        let (blob, room) = self.stored().await?;
-        let sent = publisher.send(Message::of_blob(&blob)).await;
+        let hash = hash_of_file(&upload.name, &self.headers, content);
+        let sequence = match first {
+            Some(first) => upload.check_unrestored().await.map(|()| first)?,
+            None => match self.publish(Some((id.clone(), &hash))).await {
+                Ok(StoredFile { sequence, duplicate: Some(_), .. }) => sequence,
+                // Without digests, a plaintext room takes even a copy of the same file for other content.
+                Err(error) if error.code == ErrorCode::IdReused => {
+                    let first = publisher.sequence_of(&id).await;
+                    first.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?.unwrap_or(Sequence(0))
+                }
+                stored => return stored,
+            },
+        };
+
+        // The file is a duplicate even if the comparison fails.
+        let comparison = Box::pin(publisher.compare_file(id, &hash, sequence)).await.unwrap_or(Comparison::Unknown);
+        if comparison == Comparison::Different && publisher.seals.sealer().is_none() {
+            let message = format!(
+                "store the file {:?}: its id was already used for the different content at sequence {sequence}; give each \
+                 file an id of its own",
+                upload.name
+            );
+            // Parts that were sent may have pushed out older messages.
+            let outcome = if first.is_some() { Outcome::None } else { Outcome::Unknown };
+            return Err(Error { outcome, ..Error::new(ErrorCode::IdReused, message) });
+        }
+        Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
+    }
+
+    /// Waits until all parts are stored, and publishes the file's message. A duplicate is not compared yet.
+    async fn publish(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
+        let publisher = self.publisher;
+        let upload = self.upload.clone();
+        let has_id = id.is_some();
+        let (message, blob, room) = self.stored().await?;
+        let sent = match id {
+            Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
+            None => publisher.send(message).await,
+        };
         let ack = upload.explain(sent).await?;
 
         // The message may have waited out a restore.
@@ -256,7 +398,8 @@ impl<P: Platform> FileWriter<'_, P> {
             let floor = upload.client.room(room_id(&room)?).await.map_or(0, |room| room.floor);
             check_kept(&blob, floor)?;
         }
-        Ok(StoredFile { sequence: ack.sequence, size: blob.size })
+        let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
+        Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate })
     }
 
     /// Waits until all parts are stored, and returns the message that names the file instead of publishing it. The
@@ -272,12 +415,16 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub async fn into_message(self) -> Result<Message, Error> {
-        Ok(Message::of_blob(&self.stored().await?.0))
+        if self.id.is_some() {
+            let why = "the file has an id, which its message cannot carry; call `finish` instead of `into_message`";
+            return Err(invalid(&format!("store the file {:?}", self.upload.name), why));
+        }
+        Ok(self.stored().await?.0)
     }
 
     /// Waits until all parts are stored. Fails after a restore, and if the room's retention has deleted the first part
     /// meanwhile or is certain to delete it when the file's message is stored.
-    async fn stored(self) -> Result<(Blob, Room), Error> {
+    async fn stored(self) -> Result<(Message, Blob, Room), Error> {
         let finished = self.parts.finish().await;
         let blob = self.upload.explain(finished).await?;
         let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
@@ -287,7 +434,9 @@ impl<P: Platform> FileWriter<'_, P> {
         // A user who may only publish cannot look the room up.
         let room = room.unwrap_or_default();
         check_kept(&blob, floor_after_message(&room, &blob))?;
-        Ok((blob, room))
+        let mut message = Message::of_blob(&blob);
+        message.headers.extend(self.headers);
+        Ok((message, blob, room))
     }
 }
 

@@ -1,7 +1,9 @@
 //! The front door: one handle that publishes to any room and reads it, encrypted or not.
 
 mod close;
+mod compare;
 mod files;
+mod ids;
 mod import;
 mod position;
 mod read;

@@ -8,15 +8,14 @@ use futures::FutureExt;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 
-use super::{Unibus, filter_of, subject};
+use super::{Unibus, invalid, subject};
 use crate::e2e::{Opened, SavedKeys, Sealer};
+use crate::raw::page::{PageQuery, StoredPage};
 use crate::transport::platform::Platform;
 use crate::{
-    Client, Error, Item, Received, RoomKey, RosterChange, Seen, Start, Subscription, TokioPlatform, in_same_trace,
+    Client, Error, Item, MessageRef, PageStart, Position, Received, RoomKey, RosterChange, Seen, Start, TokioPlatform,
+    in_same_trace,
 };
-
-/// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
-const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Consecutive messages of a room.
 #[derive(Clone, Debug)]
@@ -26,6 +25,33 @@ pub struct Page {
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
+    /// The first sequence that the page covers. [`Position::at`] turns it into the position of any of the messages.
+    pub first: Position,
+    /// No message lay beyond the page in its direction. If this is false, the next page may still be empty.
+    pub at_end: bool,
+}
+
+impl Page {
+    /// The position of [`next`](Self::next).
+    ///
+    /// See the example of [`Reader::page`].
+    pub fn end(&self) -> Position {
+        self.first.at(self.next)
+    }
+
+    /// The start of the page of later messages.
+    ///
+    /// See the example of [`Reader::page`].
+    pub fn later(&self) -> PageStart {
+        PageStart::FromPosition(self.end())
+    }
+
+    /// The start of the page of earlier messages.
+    ///
+    /// See the example of [`Reader::page`].
+    pub fn earlier(&self) -> PageStart {
+        PageStart::Before(self.first.into())
+    }
 }
 
 /// The content of one sequence of a room's timeline.
@@ -125,7 +151,7 @@ impl<P: Platform> Unibus<P> {
     ///
     /// let reader = bus.reader();
     /// let first = reader.read("team.chat", Start::Earliest, 100).await?;
-    /// let second = reader.read("team.chat", Start::Sequence(first.next), 100).await?;
+    /// let second = reader.page("team.chat", first.later(), 100).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -146,27 +172,28 @@ impl<P: Platform> Reader<P> {
     /// # }
     /// ```
     pub async fn read(&self, room: &str, from: Start, count: usize) -> Result<Page, Error> {
-        let mut subscription = self.subscribe(room, from, count).await?;
-        let mut items = Vec::new();
-        let mut left = count;
-        let mut bytes = 0;
-        let mut next = if let Start::Sequence(first) = from { first } else { Sequence(0) };
-        while left > 0 && bytes < PAGE_BYTES_MAX {
-            let Some(item) = subscription.next().await.transpose()? else { break };
-            if let Item::Message(message) = &item {
-                if message.ephemeral {
-                    continue;
-                }
-                left -= 1;
-                bytes += message.body.len();
-                next = Sequence(message.sequence.0 + 1);
-            }
-            items.push(item);
-        }
+        self.page(room, PageStart::From(from), count).await
+    }
 
-        // Entries that are no messages take a sequence as well.
-        let next = subscription.positions().into_values().next_back().map_or(next, |position| position.max(next));
-        Ok(Page { messages: self.open_items(items).await?, next })
+    /// Reads up to `count` messages on one side of a start, or 4 MiB of them. They are in ascending order in both
+    /// directions. A page is empty only at the end, or if `count` is 0, which just checks the start.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let reader = bus.reader();
+    /// let newest = reader.page("team.chat", unibus_client::PageStart::Last, 50).await?;
+    /// let older = reader.page("team.chat", newest.earlier(), 50).await?;
+    /// let newer = reader.page("team.chat", newest.later(), 50).await?;
+    /// let live = bus.subscribe("team.chat").from_position(newer.end()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn page(&self, room: &str, start: PageStart, count: usize) -> Result<Page, Error> {
+        let page = self.client.page(&subject(room)?.into(), PageQuery::new(start, count)).await?;
+        let StoredPage { items, first, next, at_end, .. } = of_stored_room(page)?;
+        Ok(Page { messages: self.open_items(items.into()).await?, next, first, at_end })
     }
 
     /// Reads one entry, as [`Unibus::read_one`] does.
@@ -180,9 +207,29 @@ impl<P: Platform> Reader<P> {
     /// # }
     /// ```
     pub async fn read_one(&self, room: &str, sequence: u64) -> Result<Entry, Error> {
-        let sequence = Sequence(sequence);
-        let mut subscription = self.subscribe(room, Start::Sequence(sequence), 1).await?;
-        Ok(match subscription.next().await.transpose()? {
+        self.read_at(room, sequence.into()).await
+    }
+
+    /// Like [`read_one`](Self::read_one), by sequence or position. A position is checked as by [`Client::resolve`].
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(reader: unibus_client::Reader, saved: String) -> Result<(), Box<dyn std::error::Error>> {
+    /// let entry = reader.read_at("team.chat", saved.parse()?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn read_at(&self, room: &str, message: MessageRef) -> Result<Entry, Error> {
+        let page = self.client.scan(&subject(room)?.into(), PageQuery::new(message.into(), 1)).await?;
+        let mut page = of_stored_room(page)?;
+        if let MessageRef::Position(position) = message {
+            // A page may begin at a cut, but the entry there is another one.
+            self.client.check_position(&page.room, position).await?;
+        }
+
+        let sequence = message.sequence();
+        Ok(match page.items.pop_front() {
             Some(Item::Message(message)) if message.sequence == sequence => {
                 let opened = self.open(vec![message]).await?.pop();
                 opened.map_or(Entry::Absent, |opened| Entry::Message(Box::new(opened)))
@@ -225,10 +272,6 @@ impl<P: Platform> Reader<P> {
         Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
-    async fn subscribe(&self, room: &str, from: Start, count: usize) -> Result<Subscription<P>, Error> {
-        self.client.subscribe_to_page(&filter_of(&subject(room)?), from, count).await
-    }
-
     /// Opens items in a task of its own, because decryption must run to its end even if the caller stops waiting.
     async fn open_items(&self, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
         let sealer = self.sealer.clone();
@@ -237,6 +280,15 @@ impl<P: Platform> Reader<P> {
         self.client.core.platform.spawn(in_same_trace(task.boxed()).boxed());
         opened.await.unwrap_or_else(|_| Err(Error::lost("decrypt messages: the task ended without a result")))
     }
+}
+
+/// Refuses the page of an ephemeral room, which would look like that of an empty one.
+fn of_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
+    if page.room.policy.is_some_and(|policy| policy.persist) {
+        return Ok(page);
+    }
+    let why = "the room is ephemeral and stores no messages; subscribe to get new ones";
+    Err(invalid(&format!("read {}", page.room.subject), why))
 }
 
 /// Opens the messages among the items, and saves which ones were seen.

@@ -12,11 +12,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
-use super::{Unibus, filter_of, invalid, room_id, subject};
+use super::{Unibus, filter_of, invalid, subject};
 use crate::e2e::{Opener, Refusal};
-use crate::{
-    Error, ErrorCode, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform,
-};
+use crate::{Error, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
 
 impl<P: Platform> Unibus<P> {
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
@@ -139,6 +137,13 @@ impl<P: Platform> Subscribe<P> {
         Self { after: Some(position), ..self }
     }
 
+    /// Like [`after`](Self::after), but begins with the entry at the position, such as [`Page::end`](super::Page::end).
+    ///
+    /// See the example of [`after`](Self::after).
+    pub fn from_position(self, position: Position) -> Self {
+        self.after(position.previous())
+    }
+
     /// Replaces all options: a node, positions to resume from, a limit on waiting.
     ///
     /// See the example of [`Subscribe`].
@@ -179,14 +184,7 @@ impl<P: Platform> Subscribe<P> {
         let step = format!("subscribe to {filter} after a position");
         let why = "a position belongs to one room; subscribe to that room, or use a consumer for many rooms";
         let subject = filter.as_subject().ok_or_else(|| invalid(&step, why))?;
-        if room_id(&self.bus.client.room(subject).await?)? == position.room_id {
-            return Ok(());
-        }
-        let message = format!(
-            "{step}: the position is of another room, which may have been removed or lost in a restore; to read this \
-             room, start at its earliest message"
-        );
-        Err(Error::new(ErrorCode::RoomClosed, message))
+        position.check_room(&self.bus.client.room(subject).await?)
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) struct Keyring {
     entries: XChaCha20Poly1305,
 }
 
-fn derive(input: &[u8], info: &[&[u8]]) -> Secret {
+pub(super) fn derive(input: &[u8], info: &[&[u8]]) -> Secret {
     let mut output = Secret::default();
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(input);
     let filled = extracted.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut output[..]));

@@ -14,6 +14,7 @@
 
 mod attached;
 mod backup;
+pub(crate) mod digest;
 mod inbound;
 mod keyring;
 mod olm;

@@ -11,6 +11,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
+use super::digest::Digester;
 use super::sealer::{Ahead, Opened, Purpose};
 use super::{Refusal, Sealer};
 use crate::raw::publish::Outgoing;
@@ -48,6 +49,16 @@ impl<P: Platform> Seals<P> {
 
     pub(crate) fn sealer(&self) -> Option<&Sealer<P>> {
         self.0.as_ref().map(|(sealer, _)| sealer)
+    }
+
+    /// The digester for the ids of a publisher.
+    pub(crate) async fn digester(&self, publisher: &Publisher) -> Digester {
+        let Some((sealer, room)) = &self.0 else { return Digester::Public };
+        if publisher.room().keyrings && sealer.has_keyrings(*room).await {
+            Digester::secret(sealer.client(), *room)
+        } else {
+            Digester::Disabled
+        }
     }
 
     /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
@@ -89,18 +100,8 @@ impl<P: Platform> Seals<P> {
         self.submit_in(&Series::default(), publisher, vec![(id, message).into()]).await?.swap_remove(0).await
     }
 
-    /// Like [`submit`](Self::submit), for messages with ids.
-    pub(crate) async fn submit_with_ids(
-        &self,
-        client: &Client<P>,
-        publisher: &Publisher,
-        messages: Vec<(MessageId, Message)>,
-    ) -> Result<Vec<AckFuture>, Error> {
-        publisher.require_ids(client).await?;
-        self.submit_in(&publisher.unsealed.series, publisher, messages.into_iter().map(Outgoing::from).collect()).await
-    }
-
-    async fn submit_in(
+    /// Like [`submit`](Self::submit), for messages that may have ids, and that fail together with those of `series`.
+    pub(crate) async fn submit_in(
         &self,
         series: &Series,
         publisher: &Publisher,

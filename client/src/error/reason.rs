@@ -161,12 +161,17 @@ impl Error {
         Self::new(ErrorCode::OutOfRange, message)
     }
 
+    /// Turns the nodes' refusal of a reply into the error with [`Reason::MessageLost`].
+    pub(crate) fn into_lost_message(self) -> Self {
+        Self::new(ErrorCode::OutOfRange, self.message + MESSAGE_LOST)
+    }
+
     /// Adds that the call has taken bytes from a source that it cannot rewind.
     pub(crate) fn after_consuming_source(self) -> Self {
         Self { message: self.message + SOURCE_CONSUMED, ..self }
     }
 
-    /// The sequence at which a room continues, if this error of a subscription says that a restore of the cluster has
+    /// The sequence at which a room continues, if this error of a subscription or page says that a restore of the cluster has
     /// lost entries that were delivered. The subscription goes on after such an error.
     pub fn cut(&self) -> Option<Sequence> {
         self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)

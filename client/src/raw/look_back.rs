@@ -7,6 +7,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Delivery, Room, delivery};
 
+use crate::raw::page::{PageQuery, PageStart};
 use crate::raw::rooms::RoomKey;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Item, Received, Start};
@@ -57,35 +58,43 @@ impl Seen {
 impl<P: Platform> Client<P> {
     /// The message at a place, as the nodes store it; `None` if that entry is no message.
     pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
-        let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
-        let mut items = self.subscribe_to_page(&filter, Start::Sequence(sequence), 1).await?;
-        Ok(match items.next().await.transpose()? {
+        let mut page = self.scan(&room.into(), PageQuery::new(PageStart::From(Start::Sequence(sequence)), 1)).await?;
+        Ok(match page.items.pop_front() {
             Some(Item::Message(message)) if message.sequence == sequence => Some(message),
             _ => None,
         })
     }
 
-    /// Like [`message_at`](Self::message_at) for a guest, who cannot subscribe but can fetch their own messages.
-    pub(crate) async fn own_message_at(&self, room: &Room, sequence: Sequence) -> Result<Option<Received>, Error> {
+    /// The messages among up to `count` entries, as the nodes store them, and the sequence after those entries. This
+    /// also works for a guest, who cannot subscribe but can fetch their own messages.
+    pub(crate) async fn messages_from(
+        &self,
+        room: &Room,
+        from: u64,
+        count: u32,
+    ) -> Result<(Vec<Received>, u64), Error> {
         let malformed = |error| Error::new(ErrorCode::VersionSkew, format!("fetch a message: {error}"));
         let room_id = RoomId::from_bytes(&room.room_id).map_err(malformed)?;
-        let found = self.fetch(room_id, sequence.0, 1).await?.deliveries.pop();
-        let Some(Delivery { time_ms, entry: Some(delivery::Entry::Message(message)), .. }) = found else {
-            return Ok(None);
-        };
-        Ok(Some(Received {
-            room_id,
-            subject: room.subject.as_str().into(),
-            sequence,
-            ephemeral: false,
-            time_ms,
-            user: message.user.as_str().into(),
-            device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
-            producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
-            number: message.number,
-            headers: message.headers,
-            body: message.body,
-        }))
+        let deliveries = self.fetch(room_id, from, count).await?.deliveries;
+        let end = from + deliveries.len() as u64;
+        let mut messages = Vec::new();
+        for Delivery { sequence, time_ms, entry } in deliveries {
+            let Some(delivery::Entry::Message(message)) = entry else { continue };
+            messages.push(Received {
+                room_id,
+                subject: room.subject.as_str().into(),
+                sequence: Sequence(sequence),
+                ephemeral: false,
+                time_ms,
+                user: message.user.as_str().into(),
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                number: message.number,
+                headers: message.headers,
+                body: message.body,
+            });
+        }
+        Ok((messages, end))
     }
 
     /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.
@@ -95,18 +104,6 @@ impl<P: Platform> Client<P> {
         mut is_wanted: impl FnMut(&Seen) -> bool,
     ) -> Result<Option<Seen>, Error> {
         self.search_back(room.into(), 1, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
-    }
-
-    /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
-    /// or have expired do not count.
-    pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
-        let mut found = 0;
-        let is_first = |_: &Seen, kind| {
-            found += u64::from(kind == Kind::Message);
-            found >= count
-        };
-        let first = self.search_back(room.into(), count.clamp(1, TOGETHER), is_first).await?;
-        Ok(first.map(|seen| seen.sequence))
     }
 
     /// Like [`look_back`](Self::look_back), also through the parts of blobs.

@@ -8,6 +8,7 @@ pub(crate) mod erasure;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
 pub(crate) mod look_back;
+pub(crate) mod page;
 pub(crate) mod position;
 pub(crate) mod publish;
 pub(crate) mod restore;

@@ -5,8 +5,9 @@ use std::str::FromStr;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
+use unibus_proto::v1;
 
-use crate::{Error, ErrorCode, Received};
+use crate::{Client, Error, ErrorCode, Platform, Received, RoomKey};
 
 /// The place of a stored message. Save its text, and parse that to [resume](crate::Subscribe::after) a subscription.
 ///
@@ -23,6 +24,43 @@ pub struct Position {
 }
 
 impl Position {
+    /// The position of a sequence that was read while the room reported this [history](v1::Room::history).
+    pub fn new(room_id: RoomId, history: u64, sequence: Sequence) -> Self {
+        Self { room_id, history, sequence }
+    }
+
+    /// The position of another sequence in the same room and history.
+    pub fn at(self, sequence: Sequence) -> Self {
+        Self { sequence, ..self }
+    }
+
+    /// The position of the following entry.
+    pub fn next(self) -> Self {
+        self.at(Sequence(self.sequence.0.saturating_add(1)))
+    }
+
+    /// The position of the preceding entry, or of sequence 0.
+    pub fn previous(self) -> Self {
+        self.at(Sequence(self.sequence.0.saturating_sub(1)))
+    }
+
+    pub(crate) fn wire(self) -> v1::Position {
+        v1::Position { room_id: self.room_id.to_bytes(), history: self.history, sequence: self.sequence.0 }
+    }
+
+    /// Fails with `ROOM_CLOSED` unless the position is of this room.
+    pub(crate) fn check_room(self, room: &v1::Room) -> Result<(), Error> {
+        if room.room_id[..] == self.room_id.0 {
+            return Ok(());
+        }
+        let message = format!(
+            "room {}: the position is of another room, which may have been removed or lost in a restore; to read this \
+             room, start at its earliest message",
+            room.subject
+        );
+        Err(Error::new(ErrorCode::RoomClosed, message))
+    }
+
     pub(crate) fn of(message: &Received, history: u64) -> Self {
         Self { room_id: message.room_id, history, sequence: message.sequence }
     }
@@ -47,5 +85,84 @@ impl FromStr for Position {
         let found = || format!("position {:?}", text.chars().take(80).collect::<String>());
         parse()
             .ok_or_else(|| Error::new(ErrorCode::Invalid, found() + ": expected the unchanged position of a message"))
+    }
+}
+
+/// A message of a known room, as a user names it. Its text is a number or `ROOM_ID-HISTORY-SEQUENCE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MessageRef {
+    /// Whichever message has this sequence now.
+    Sequence(Sequence),
+    /// The message that was read at this position, and no other.
+    Position(Position),
+}
+
+impl MessageRef {
+    /// The sequence, without any check. [`Client::resolve`] checks it.
+    pub fn sequence(self) -> Sequence {
+        match self {
+            Self::Sequence(sequence) => sequence,
+            Self::Position(position) => position.sequence,
+        }
+    }
+}
+
+impl From<u64> for MessageRef {
+    fn from(sequence: u64) -> Self {
+        Self::Sequence(Sequence(sequence))
+    }
+}
+
+impl From<Position> for MessageRef {
+    fn from(position: Position) -> Self {
+        Self::Position(position)
+    }
+}
+
+impl fmt::Display for MessageRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Sequence(sequence) => sequence.fmt(f),
+            Self::Position(position) => position.fmt(f),
+        }
+    }
+}
+
+impl FromStr for MessageRef {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        text.parse::<u64>().map(Self::from).or_else(|_| text.parse().map(Self::Position)).map_err(|_| {
+            let found: String = text.chars().take(80).collect();
+            let message = format!("found {found:?}, expected a sequence such as 4711, or the position of a message");
+            Error::new(ErrorCode::Invalid, message)
+        })
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// Returns the sequence of a message, for a call that takes one. A position fails with `ROOM_CLOSED` if it is of
+    /// another room, and with `OUT_OF_RANGE` if a restore has lost its message. A sequence is returned as it is.
+    pub async fn resolve(&self, room: impl Into<RoomKey>, message: MessageRef) -> Result<Sequence, Error> {
+        if let MessageRef::Position(position) = message {
+            self.check_position(&self.room(room).await?, position).await?;
+        }
+        Ok(message.sequence())
+    }
+
+    /// Fails unless the entry at a position is the one that `room` has at that sequence.
+    pub(crate) async fn check_position(&self, room: &v1::Room, position: Position) -> Result<(), Error> {
+        position.check_room(room)?;
+        if room.history == position.history {
+            return Ok(());
+        }
+        let Some(cut) = self.cut_before(position).await? else { return Ok(()) };
+        let message = format!(
+            "room {}: the cluster was restored since the position was read, and the sequences from {cut} on may name \
+             other entries; read on from sequence {cut}",
+            room.subject
+        );
+        Err(Error::of_cut(cut.0, message))
     }
 }

@@ -14,7 +14,7 @@ use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::event::Events;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
-use crate::{Client, Error, ErrorCode, RoomKey};
+use crate::{Client, Error, ErrorCode, Position, RoomKey};
 
 unary!(read find_cut, RestoreServiceClient, find_cut, v1::FindCutRequest, v1::FindCutResponse);
 unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
@@ -68,10 +68,21 @@ impl<P: Platform> Client<P> {
     /// A program that saves its position saves [`v1::Room::history`] with it, as the room had it before the subscription
     /// began. It resumes at the position or at the cut, whichever is lower.
     pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
-        let request = v1::FindCutRequest { room: Some(room.into().wire()), history };
+        Ok(self.ask_for_cut(room.into(), history).await?.sequence.map(Sequence))
+    }
+
+    /// Returns the cut of a position's room, if the position's sequence may name another entry now.
+    pub(crate) async fn cut_before(&self, position: Position) -> Result<Option<Sequence>, Error> {
+        let found = self.ask_for_cut(position.room_id.into(), position.history).await?;
+        let cut = if found.is_history_unknown { Some(1) } else { found.sequence };
+        Ok(cut.map(Sequence).filter(|cut| *cut <= position.sequence))
+    }
+
+    async fn ask_for_cut(&self, room: RoomKey, history: u64) -> Result<v1::FindCutResponse, Error> {
+        let request = v1::FindCutRequest { room: Some(room.wire()), history };
         match self.core.find_cut(&self.core.target(Target::Any), request).await {
-            Err(error) if error.code == ErrorCode::VersionSkew => Ok(None),
-            found => Ok(found?.sequence.map(Sequence)),
+            Err(error) if error.code == ErrorCode::VersionSkew => Ok(v1::FindCutResponse::default()),
+            found => found,
         }
     }
 

@@ -284,7 +284,7 @@ impl<P: Platform> Client<P> {
         from_sequence: u64,
         count_max: u32,
     ) -> Result<v1::FetchRangeResponse, Error> {
-        let request = v1::FetchRangeRequest { room: Some(room.into().wire()), from_sequence, count_max };
+        let request = v1::FetchRangeRequest { room: Some(room.into().wire()), from_sequence, count_max, page: None };
         self.core.fetch_range(&self.core.target(Target::Any), request).await
     }
 

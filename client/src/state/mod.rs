@@ -70,6 +70,8 @@ struct Inner<P: Platform> {
     subject: Subject,
     room: RoomId,
     shard: GroupId,
+    /// The cluster's feature level when the state was opened.
+    feature_level: u32,
     /// `None` in a room that is neither encrypted nor signed.
     seals: Option<EntrySeals<P>>,
     bases: Bases,
@@ -98,8 +100,16 @@ impl<P: Platform> RoomState<P> {
         client.core.nodes().note_leader(shard, found.leader);
 
         let seals = Box::pin(EntrySeals::of(sealer, subject, &found)).await?;
-        let inner =
-            Inner { client, subject: subject.clone(), room, shard, seals, bases: Bases::new(room), position: 0.into() };
+        let inner = Inner {
+            client,
+            subject: subject.clone(),
+            room,
+            shard,
+            feature_level: found.feature_level,
+            seals,
+            bases: Bases::new(room),
+            position: 0.into(),
+        };
         let state = Self { inner: Arc::new(inner) };
         state.refresh_bases().await?;
         if let Err(error) = Box::pin(state.share()).await {

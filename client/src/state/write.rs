@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use unibus_machine::check_write;
+use unibus_machine::{BATCH_IDS_LEVEL, check_write};
 use unibus_proto::code::Outcome;
 use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
@@ -14,7 +14,8 @@ use unibus_proto::v1::{
 use super::when::millis;
 use super::{RoomState, StateError, When};
 use crate::e2e::Rank;
-use crate::{Error, ErrorCode, Platform, TokioPlatform};
+use crate::e2e::digest::{Digester, hash_of};
+use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
 
 /// A write that is sent when it is awaited. The SDK repeats it at other nodes, and it is applied at most once.
 #[must_use = "a write does nothing unless it is awaited"]
@@ -35,6 +36,9 @@ pub struct Written {
     pub revision: u64,
     /// The time at which the key expires, or the schedule fires first, in milliseconds since the Unix epoch.
     pub due_ms: Option<u64>,
+    /// Set if the room knew the write's [id](Write::id). Nothing has changed then, and the other fields describe the first
+    /// put.
+    pub duplicate: Option<Comparison>,
 }
 
 impl<P: Platform> Write<P> {
@@ -79,6 +83,31 @@ impl<P: Platform> Write<P> {
         self
     }
 
+    /// Puts a schedule only if the room does not remember this id, which it does even after the schedule has fired or was
+    /// removed. The ids of schedules are separate from those of published messages. Needs feature level 13.
+    ///
+    /// The nodes compare the name, the headers and the body, but not the times. In a plaintext room, other content fails
+    /// with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
+    pub fn id(mut self, id: impl Into<MessageId>) -> Self {
+        self.request.id = Some(id.into().0);
+        self
+    }
+
+    /// Adds the digest of the content to the write's id, and checks that no node would ignore the id.
+    async fn prepare_id(&mut self) -> Result<(), Error> {
+        let Some(id) = self.request.id.take() else { return Ok(()) };
+        let client = &self.state.inner.client;
+        let room = self.state.room_id();
+        if self.state.inner.feature_level < BATCH_IDS_LEVEL {
+            client.require_id_level(room, BATCH_IDS_LEVEL, "ids of schedules").await?;
+        }
+        let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
+        let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
+        let hash = hash_of(&[self.request.name.clone().into(), message]);
+        self.request.id = Some(digester.attach(MessageId(id), &hash).0);
+        Ok(())
+    }
+
     /// Sends the write until nodes have decided it. They know the room by its id, and the caller by its subject.
     pub(super) async fn decide(self) -> Result<WriteStateResponse, Error> {
         let state = self.state.clone();
@@ -106,6 +135,7 @@ impl<P: Platform> Write<P> {
         self.request.content =
             self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });
         check_write(&self.request).map_err(|reject| Error::new(reject.error_code(), reject.message))?;
+        self.prepare_id().await?;
 
         let Self { state, request, mut terms, body, .. } = self;
         let core = state.core();
@@ -182,7 +212,8 @@ impl<P: Platform> IntoFuture for Write<P> {
             let revision = answer.revision;
             match answer.outcome() {
                 WriteOutcome::Done => {
-                    Ok(Written { revision, due_ms: Some(answer.due_ms).filter(|due_ms| *due_ms > 0) })
+                    let duplicate = answer.duplicate.is_some().then(|| Comparison::of(answer.duplicate()));
+                    Ok(Written { revision, duplicate, due_ms: Some(answer.due_ms).filter(|due_ms| *due_ms > 0) })
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),

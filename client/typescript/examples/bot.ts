@@ -8,7 +8,7 @@ await bus.consumer("chat.>", "shouter").run(
   async (message) => {
     // Ignoring replies keeps the bot from answering itself or another bot.
     if (message.headers["unibus-reply-to"] === undefined) {
-      const id = `answer-${message.sequence}-${message.time.getTime()}`;
+      const id = `answer-${message.sequence}`;
       await message.reply(message.text.toUpperCase(), { id });
     }
   },

@@ -457,7 +457,7 @@ pub struct AnswerRun {
     pub reject: ::prost::alloc::string::String,
 }
 /// shard: a message id. By room and hash of the id.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageIdRow {
     /// The message that has the id.
     #[prost(uint64, tag = "1")]
@@ -465,6 +465,34 @@ pub struct MessageIdRow {
     /// CRC-32C of the message; not set if it is sealed.
     #[prost(fixed32, optional, tag = "2")]
     pub digest: ::core::option::Option<u32>,
+    /// The publisher's digest of the content.
+    #[prost(message, optional, tag = "3")]
+    pub content: ::core::option::Option<super::super::v1::ContentDigest>,
+    /// Set for the id of a batch, whose first message the fields above describe.
+    #[prost(message, optional, tag = "4")]
+    pub batch: ::core::option::Option<BatchProgress>,
+    /// For the id of a schedule: the revision of its put.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    /// For the id of a schedule: the time of its first firing.
+    #[prost(uint64, tag = "6")]
+    pub due_ms: u64,
+}
+/// The stored messages of a batch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchProgress {
+    /// Number of messages in the batch.
+    #[prost(uint32, tag = "1")]
+    pub size: u32,
+    /// Number of its first messages that are stored.
+    #[prost(uint32, tag = "2")]
+    pub stored: u32,
+    /// Their sequences, as far as 64 runs reach.
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<super::super::v1::PartRun>,
+    /// Sequence of the last stored message.
+    #[prost(uint64, tag = "4")]
+    pub last_sequence: u64,
 }
 /// shard: up to 64 message ids that arrived one after another. By room and page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

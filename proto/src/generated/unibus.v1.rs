@@ -4789,6 +4789,11 @@ pub struct OutgoingMessage {
     /// field, so set it only if Room.feature_level is 9 or more.
     #[prost(message, optional, boxed, tag = "4")]
     pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
+    /// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of another
+    /// room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the header
+    /// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub reply_to: ::core::option::Option<::prost::alloc::boxed::Box<Position>>,
 }
 /// An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 /// its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
@@ -4805,6 +4810,44 @@ pub struct MessageId {
     /// producer, its first stored message has this id too.
     #[prost(bytes = "bytes", tag = "3")]
     pub producer_id: ::prost::bytes::Bytes,
+    /// For a batch, whose messages all carry the same id: the number of its messages; 0 = a single message. The room
+    /// stores each of them once and in order, whichever producers send them, so a repeated batch completes an interrupted
+    /// one. A message whose predecessor is not stored is refused (INVALID).
+    ///
+    /// This field and the following ones need feature level 13. Below it, clients give each message of a batch the id
+    /// "TEXT line NUMBER", counting from 1. A batch recognises those messages, and those of `producer_id`.
+    #[prost(uint32, tag = "4")]
+    pub batch_size: u32,
+    /// The place of this message in its batch, counting from 0.
+    #[prost(uint32, tag = "5")]
+    pub batch_index: u32,
+    /// Stands for content that nodes cannot compare: a sealed message, a whole batch, a file or a schedule.
+    #[prost(message, optional, tag = "6")]
+    pub digest: ::core::option::Option<ContentDigest>,
+    /// A second id of a single message, of at most 1,024 bytes; empty = none. The message is a duplicate if the room knows
+    /// either id.
+    #[prost(string, tag = "7")]
+    pub alias: ::prost::alloc::string::String,
+}
+/// A digest that a publisher computes. Nodes compare only digests with equal tags.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ContentDigest {
+    /// Identifies the function and its key. In an encrypted room the key must be secret, or nodes could test guesses.
+    #[prost(fixed64, tag = "1")]
+    pub key_tag: u64,
+    /// The digest.
+    #[prost(fixed64, tag = "2")]
+    pub value: u64,
+}
+/// What a room remembers of a message id.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundId {
+    /// The sequences of its messages in order, as far as 64 runs reach; empty if the id is unknown.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<PartRun>,
+    /// The result of comparing `batch_size` and `digest`.
+    #[prost(enumeration = "ContentMatch", tag = "2")]
+    pub content: i32,
 }
 /// A file in a room: the body of a message with the header "unibus-type: blob". Its parts, of 256 KiB each, precede it
 /// on the timeline. Each is sealed by XChaCha20-Poly1305 with `key`; its nonce is `nonce_prefix`, the part's number
@@ -4964,6 +5007,10 @@ pub struct PublishRequest {
     /// this field.
     #[prost(uint64, tag = "10")]
     pub ttl_ms: u64,
+    /// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call takes
+    /// them, with `room_id` and without messages. Needs feature level 13.
+    #[prost(message, repeated, tag = "20")]
+    pub find_ids: ::prost::alloc::vec::Vec<MessageId>,
 }
 /// The outcome of consecutive messages of a producer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5058,6 +5105,9 @@ pub struct PublishResponse {
     /// another stream in time.
     #[prost(uint64, tag = "7")]
     pub token_expires_ms: u64,
+    /// One for each of the request's `find_ids`, in order.
+    #[prost(message, repeated, tag = "20")]
+    pub found_ids: ::prost::alloc::vec::Vec<FoundId>,
 }
 /// A failed request of a stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5133,6 +5183,20 @@ pub struct StoredMessage {
     #[prost(bytes = "bytes", tag = "6")]
     pub body: ::prost::bytes::Bytes,
 }
+/// A sequence, with the room and the history (see RestoreService) that give it its meaning. As text, it is
+/// ROOM_ID-HISTORY-SEQUENCE, with the id in hexadecimal and the numbers in decimal.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Position {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The history in which the sequence was read.
+    #[prost(fixed64, tag = "2")]
+    pub history: u64,
+    /// The sequence.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+}
 /// The position in one room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoomPosition {
@@ -5207,6 +5271,11 @@ pub struct SubscribeRequest {
     /// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
     #[prost(uint32, tag = "7")]
     pub entries_max: u32,
+    /// For rooms of `resume`: the first sequence that the subscriber has read in a history other than 0, or 1 if it cannot
+    /// tell. If the cluster does not know `history` (see FindCutResponse.is_history_unknown), a room continues there at the
+    /// latest.
+    #[prost(message, repeated, tag = "8")]
+    pub restored_from: ::prost::alloc::vec::Vec<RoomPosition>,
 }
 /// An item of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5279,11 +5348,69 @@ pub struct FetchRangeRequest {
     /// at the head.
     #[prost(uint32, tag = "3")]
     pub count_max: u32,
+    /// Requests a page, for which `from_sequence` and `count_max` are ignored. Older nodes ignore this field instead, and
+    /// answer without FetchRangeResponse.page.
+    #[prost(message, optional, tag = "4")]
+    pub page: ::core::option::Option<PageRequest>,
+}
+/// Requests the messages and roster events on one side of a start. Parts of blobs, and expired and erased messages, are left
+/// out. The page reflects all changes that were acknowledged before the call. Guests cannot read pages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageRequest {
+    /// Reads towards the floor. A start below the floor then gives an empty page.
+    #[prost(bool, tag = "3")]
+    pub backward: bool,
+    /// A forward page whose start was deleted begins at the floor, instead of failing with OUT_OF_RANGE.
+    #[prost(bool, tag = "4")]
+    pub skip_deleted: bool,
+    /// Maximum number of messages; 0 only checks the start. A node also limits the bytes of a page and the entries that it
+    /// scans, so a page may have fewer messages, or none, before its end.
+    #[prost(uint64, tag = "5")]
+    pub messages_max: u64,
+    /// Counts the messages without returning any entry.
+    #[prost(bool, tag = "6")]
+    pub count_only: bool,
+    /// Exactly one of these. A forward page includes the entry at its start, and a backward page ends before it.
+    #[prost(oneof = "page_request::Start", tags = "1, 2")]
+    pub start: ::core::option::Option<page_request::Start>,
+}
+/// Nested message and enum types in `PageRequest`.
+pub mod page_request {
+    /// Exactly one of these. A forward page includes the entry at its start, and a backward page ends before it.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Start {
+        /// A start that is taken as it is.
+        #[prost(message, tag = "1")]
+        From(super::StartFrom),
+        /// A start that is checked. If it is of another room, the call fails with ROOM_CLOSED. If a restore has lost entries
+        /// before it, the call fails with OUT_OF_RANGE, and the error's `expected` is the sequence to continue at.
+        #[prost(message, tag = "2")]
+        Position(super::Position),
+    }
+}
+/// The sequences that a page covers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageExtent {
+    /// The room, with the history of the sequences.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<Room>,
+    /// The first sequence, which is the start of the next backward page.
+    #[prost(uint64, tag = "2")]
+    pub first_sequence: u64,
+    /// The sequence after the last, which is the start of the next forward page.
+    #[prost(uint64, tag = "3")]
+    pub next_sequence: u64,
+    /// Number of messages.
+    #[prost(uint64, tag = "4")]
+    pub messages: u64,
+    /// The page has reached the head, or the floor if it is a backward page.
+    #[prost(bool, tag = "5")]
+    pub at_end: bool,
 }
 /// A range.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FetchRangeResponse {
-    /// Consecutive entries.
+    /// Entries in ascending order; consecutive ones, unless a page was requested.
     #[prost(message, repeated, tag = "1")]
     pub deliveries: ::prost::alloc::vec::Vec<Delivery>,
     /// The lowest sequence that can be read.
@@ -5292,6 +5419,42 @@ pub struct FetchRangeResponse {
     /// The highest sequence.
     #[prost(uint64, tag = "3")]
     pub head: u64,
+    /// Set if a page was requested.
+    #[prost(message, optional, tag = "4")]
+    pub page: ::core::option::Option<PageExtent>,
+}
+/// The result of comparing content with what was first published under its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ContentMatch {
+    /// The nodes have no digests that they can compare.
+    Unspecified = 0,
+    /// The content is the same.
+    Same = 1,
+    /// The content differs.
+    Different = 2,
+}
+impl ContentMatch {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONTENT_MATCH_UNSPECIFIED",
+            Self::Same => "CONTENT_MATCH_SAME",
+            Self::Different => "CONTENT_MATCH_DIFFERENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONTENT_MATCH_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONTENT_MATCH_SAME" => Some(Self::Same),
+            "CONTENT_MATCH_DIFFERENT" => Some(Self::Different),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -5484,7 +5647,8 @@ pub mod message_service_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
-        /// the sequence of each entry that another user has written.
+        /// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
+        /// direction.
         pub async fn fetch_range(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRangeRequest>,
@@ -5561,7 +5725,8 @@ pub mod message_service_server {
             request: tonic::Request<super::SubscribeRequest>,
         ) -> std::result::Result<tonic::Response<Self::SubscribeStream>, tonic::Status>;
         /// Returns a range of a room's timeline in one answer, as far as it fits into 4 MiB. A guest (see Room.guests) gets only
-        /// the sequence of each entry that another user has written.
+        /// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
+        /// direction.
         async fn fetch_range(
             &self,
             request: tonic::Request<super::FetchRangeRequest>,
@@ -13123,6 +13288,10 @@ pub struct FindCutResponse {
     /// The current history.
     #[prost(fixed64, tag = "2")]
     pub history: u64,
+    /// The caller's history began with a restore that a later one has lost. If that later one used a newer backup, entries
+    /// below `sequence` differ too.
+    #[prost(bool, tag = "3")]
+    pub is_history_unknown: bool,
 }
 /// Lists the restores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15052,6 +15221,11 @@ pub struct WriteStateRequest {
     /// Higher than that of the writer's previous request. A lower one is refused (OUT_OF_ORDER).
     #[prost(uint64, tag = "8")]
     pub number: u64,
+    /// For the put of a schedule: an id under which it is put only once, even if it has fired or was removed since. These
+    /// ids are separate from those of published messages, and remembered for as long. In a plaintext room, another digest
+    /// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
 }
 /// The answer to a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15075,6 +15249,9 @@ pub struct WriteStateResponse {
     /// Node that leads the room's shard; 0 if unknown. Calls there are fastest.
     #[prost(uint64, tag = "6")]
     pub leader: u64,
+    /// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
+    #[prost(enumeration = "ContentMatch", optional, tag = "7")]
+    pub duplicate: ::core::option::Option<i32>,
 }
 /// Requests an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

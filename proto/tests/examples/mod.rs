@@ -378,8 +378,7 @@ pub fn publish_group() -> log::PublishGroup {
         messages: vec![OutgoingMessage {
             headers: headers(),
             body: Bytes::from_static(b"hello"),
-            part: false,
-            id: None,
+            ..OutgoingMessage::default()
         }],
         producers_max: 0,
         kept_ms: 0,

@@ -61,6 +61,7 @@ pub fn answer() -> WriteStateResponse {
         due_ms: AT,
         paused_ms: 3,
         leader: 0,
+        duplicate: None,
     }
 }
 
@@ -75,6 +76,7 @@ pub fn commands() -> Vec<Command> {
         fence: fence.clone(),
         writer_id: vec![8; 8].into(),
         number: 9,
+        id: None,
     };
     vec![
         Command::StateWrite(StateWrite { request: Some(write), user: "alice".into(), device_id: id(1), agreed_ms: AT }),

@@ -84,13 +84,15 @@ pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use limits::Limits;
-pub use meta::cluster::{FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::cluster::{
-    INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, SIGNED_ROOMS_LEVEL, SKIPPED_JOBS_LEVEL, STATE_LEVEL,
+    BATCH_IDS_LEVEL, INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, REPLIES_LEVEL, SIGNED_ROOMS_LEVEL,
+    SKIPPED_JOBS_LEVEL, STATE_LEVEL,
 };
+pub use meta::cluster::{FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use meta::invitation::verify_invitation;
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
+pub use publish::ids::{check_id, id_level, line_id};
 pub use publish::signature::{not_signed, verify_message};
 pub use publish::{bad_size, sealed_with};
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide};

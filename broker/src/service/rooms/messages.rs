@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
-use unibus_machine::{IDS_LEVEL, StoredDelivery};
+use unibus_machine::{REPLIES_LEVEL, StoredDelivery, check_id, id_level};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX};
+use unibus_proto::limits::{
+    BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX,
+};
 use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::RoomRow;
@@ -32,7 +34,26 @@ const IDS_RETRY: Duration = Duration::from_secs(1);
 impl<E: Env> Service<E> {
     /// Stores messages; returns when they are fsynced on a majority. Messages of an ephemeral room are sent instead.
     pub async fn publish(&self, caller: &Caller, request: PublishRequest) -> Outcome<PublishResponse> {
+        if request.messages.is_empty() && !request.find_ids.is_empty() {
+            return self.find_ids(caller, &request).await;
+        }
         self.admit_publish(caller, request).await?.await
+    }
+
+    /// Looks up message ids for a caller who may publish, linearizable.
+    async fn find_ids(&self, caller: &Caller, request: &PublishRequest) -> Outcome<PublishResponse> {
+        let (user, _) = caller.user()?;
+        let ids = &request.find_ids;
+        if ids.len() > BATCH_MESSAGES_MAX {
+            let message = format!("find_ids: found {}, expected at most {BATCH_MESSAGES_MAX}", ids.len());
+            return Err(Failure::invalid(message));
+        }
+        ids.iter().try_for_each(check_id)?;
+        let room = RoomId::from_bytes(&request.room_id)?;
+        self.visible_now(caller, &Wanted::Id(room)).await?;
+        let replica = self.shards().group(self.publishable(caller, room).await?.shard)?;
+        let found_ids = replica.view(|machine| ids.iter().map(|id| machine.find_id(room, user, id)).collect());
+        Ok(PublishResponse { request: request.request, found_ids, ..PublishResponse::default() })
     }
 
     /// Checks a publish and queues it; the returned future waits for its outcome. Requests that are admitted in
@@ -68,8 +89,8 @@ impl<E: Env> Service<E> {
         if request.ttl_ms > 0 {
             self.needs_level("messages with a time to live", TTL_LEVEL).await?;
         }
-        if request.messages.iter().any(|message| message.id.is_some()) {
-            self.admit_ids(&access).await?;
+        if let Some(level) = request.messages.iter().filter_map(|message| message.id.as_deref()).map(id_level).max() {
+            self.admit_ids(&access, level).await?;
         }
         if Self::is_ephemeral(&access) {
             if request.ttl_ms > 0 {
@@ -92,6 +113,9 @@ impl<E: Env> Service<E> {
                  room, and publish a message with the file's id to the work queue",
                 access.row.subject
             )));
+        }
+        if request.messages.iter().any(|message| message.reply_to.is_some()) {
+            self.enable_reply_checks(access.shard).await?;
         }
         let Access { shard, .. } = access;
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
@@ -126,14 +150,14 @@ impl<E: Env> Service<E> {
         Ok(stored.right_future())
     }
 
-    /// Checks that a room can remember more message ids.
-    async fn admit_ids(&self, access: &Access) -> Outcome<()> {
+    /// Checks that a room can remember more message ids, and that the cluster has the feature level that they need.
+    pub(super) async fn admit_ids(&self, access: &Access, level: u32) -> Outcome<()> {
         let subject = &access.row.subject;
         if Self::is_ephemeral(access) {
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
-        self.needs_level("messages with an id", IDS_LEVEL).await?;
+        self.needs_level("messages with an id", level).await?;
         if self.shards().group(access.shard)?.view(|machine| machine.takes_ids(access.room)) {
             return Ok(());
         }
@@ -143,6 +167,15 @@ impl<E: Env> Service<E> {
             MESSAGE_ID_LIFETIME_MIN.as_secs()
         );
         Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_RETRY))
+    }
+
+    /// Raises a shard to the level that checks replies, if all nodes know it. A restored shard has the level of its backup.
+    async fn enable_reply_checks(&self, shard: GroupId) -> Outcome<()> {
+        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= REPLIES_LEVEL {
+            return Ok(());
+        }
+        self.raise_level().await;
+        self.raise_shards().await
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {
@@ -157,6 +190,9 @@ impl<E: Env> Service<E> {
 
     /// A range of a room's timeline.
     pub async fn fetch_range(&self, caller: &Caller, request: FetchRangeRequest) -> Outcome<FetchRangeResponse> {
+        if let Some(page) = &request.page {
+            return self.fetch_page(caller, &Wanted::of(request.room.as_ref())?, page).await;
+        }
         let count = check::page_size("count_max", request.count_max)?;
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
@@ -175,7 +211,12 @@ impl<E: Env> Service<E> {
             deliveries.iter_mut().for_each(|delivery| hide_unless_of(user, delivery));
         }
         self.counters().delivered(deliveries.len());
-        Ok(FetchRangeResponse { deliveries, floor: now.row.floor, head: now.row.next_sequence.saturating_sub(1) })
+        Ok(FetchRangeResponse {
+            deliveries,
+            floor: now.row.floor,
+            head: now.row.next_sequence.saturating_sub(1),
+            page: None,
+        })
     }
 
     /// Log time in ms by which a time to live is over for readers. While log time is in doubt, none is.

@@ -11,6 +11,7 @@ mod erasure;
 mod filters;
 mod keyrings;
 pub(super) mod messages;
+mod pages;
 pub(super) mod quota;
 mod restores;
 mod signatures;

@@ -28,11 +28,27 @@ impl<E: Env> Service<E> {
         Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
+    /// Like [`cut`](Self::cut), for a reader that must miss nothing. An unknown history may differ in all that the reader has
+    /// read since a restore, which begins at the sequence `restored_from`.
+    pub(super) fn cut_for_reader(&self, access: &Access, history: u64, restored_from: u64) -> Outcome<Option<u64>> {
+        let cut = self.cut(access, history)?;
+        if !self.is_history_unknown(access, history)? {
+            return Ok(cut);
+        }
+        // The room's creation, at sequence 0, is the same in every history.
+        Ok(cut.map(|cut| cut.min(restored_from.max(access.row.floor).max(1))))
+    }
+
+    fn is_history_unknown(&self, access: &Access, history: u64) -> Outcome<bool> {
+        Ok(self.shards().group(access.shard)?.view(|machine| machine.is_history_unknown(history)))
+    }
+
     /// The cut of a room for a client that has read it in an earlier history.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
         let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
         let sequence = self.cut(&access, request.history)?;
-        Ok(FindCutResponse { sequence, history: self.history_of(access.shard)? })
+        let is_history_unknown = self.is_history_unknown(&access, request.history)?;
+        Ok(FindCutResponse { sequence, history: self.history_of(access.shard)?, is_history_unknown })
     }
 
     /// The current history, and the notices of all restores.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use unibus_machine::{STATE_LEVEL, check_write};
+use unibus_machine::{BATCH_IDS_LEVEL, STATE_LEVEL, check_write};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
@@ -48,6 +48,10 @@ impl<E: Env> Service<E> {
         check_write(&request)?;
         self.within_quota(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
+        if request.id.is_some() {
+            let access = self.publishable(caller, RoomId::from_bytes(&request.room_id)?).await?;
+            self.admit_ids(&access, BATCH_IDS_LEVEL).await?;
+        }
 
         let agreed_ms = if request.kind() == StateKind::Schedule { self.now_ms() } else { 0 };
         let write =

@@ -5,11 +5,11 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_client::{Client, Error, Item, Start, SubscribeOptions};
+use unibus_client::{Client, Error, Item, PageStart, Start, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, NodeStatus, Room};
 
 use super::cert::days_left;
@@ -196,7 +196,10 @@ async fn consumer(
     let consumer = choose(all, name, user.map(Handle::as_str), own).map_err(|failure| failure.during(&step))?;
     let oldest = match consumer.acked_to.max(room.floor) {
         first if first > room.head => None,
-        first => time_of_first_kept(client, subject, first).await.during(&step)?,
+        first => {
+            let oldest = client.nearest_message(subject, PageStart::FromKept(Sequence(first))).await;
+            oldest.during(&step)?.map(|message| message.time_ms)
+        }
     };
     let now_ms = client.node_time_ms().await.during(&step)?;
     let age = oldest.map_or(Duration::ZERO, |oldest| Duration::from_millis(now_ms.saturating_sub(oldest)));
@@ -225,28 +228,6 @@ fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str
             Err(Failure::of_code(ErrorCode::ConsumerNotFound, format!("{whose} with this name")))
         }
     }
-}
-
-/// The time of the first message from a sequence on, which retention may pass meanwhile.
-async fn time_of_first_kept(client: &Client, subject: &Subject, from: u64) -> std::result::Result<Option<u64>, Error> {
-    match time_of_first(client, subject, Start::Sequence(Sequence(from))).await {
-        Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if lowest > from => {
-            time_of_first(client, subject, Start::Earliest).await
-        }
-        time => time,
-    }
-}
-
-async fn time_of_first(client: &Client, subject: &Subject, start: Start) -> std::result::Result<Option<u64>, Error> {
-    let filter: SubjectFilter = subject.as_str().parse().expect("a subject is a filter");
-    let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-    let mut found = client.subscribe(&filter, start, options).await?;
-    while let Some(item) = found.next().await {
-        if let Item::Message(message) = item? {
-            return Ok(Some(message.time_ms));
-        }
-    }
-    Ok(None)
 }
 
 /// The verdict on a consumer whose oldest unfinished message has this age.

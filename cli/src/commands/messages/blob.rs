@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use unibus_client::{ErrorCode, Unibus};
+use unibus_client::{Comparison, ErrorCode, Unibus};
 use unibus_proto::subject::Subject;
 
 use crate::args::{BlobCommand, Global};
@@ -31,7 +31,9 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
     let bus = bus(Session::open(global, out)?.client)?;
     let work = async {
         match command {
-            BlobCommand::Put { subject, file, name } => put(&bus, subject, file, name.as_deref(), out).await,
+            BlobCommand::Put { subject, file, name, id } => {
+                put(&bus, subject, file, name.as_deref(), id.as_deref(), out).await
+            }
             BlobCommand::Get { id, out: to } => get(&bus, id, to.as_deref(), out).await,
         }
     };
@@ -44,7 +46,14 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
     }
 }
 
-async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, out: Output) -> Result<()> {
+async fn put(
+    bus: &Unibus,
+    subject: &Subject,
+    path: &Path,
+    name: Option<&str>,
+    id: Option<&str>,
+    out: Output,
+) -> Result<()> {
     let step = format!("put {} into {subject}", path.display());
     let is_stdin = path == Path::new("-");
     let name = name.map(str::to_owned).or_else(|| Some(path.file_name()?.to_str()?.to_owned()));
@@ -68,7 +77,10 @@ async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, o
         (Box::new(file), Some(metadata.len()).filter(|size| *size > 0))
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
-    let mut writer = bus.begin_file(&publisher, &name).await.during(&step)?;
+    let mut writer = match id {
+        Some(id) => bus.begin_file_with_id(&publisher, &name, id).await.during(&step)?,
+        None => bus.begin_file(&publisher, &name).await.during(&step)?,
+    };
     size.map_or(Ok(()), |size| writer.expect_size(size)).during(&step)?;
     let mut bar = Bar::new(size, out);
     let mut buffer = vec![0; READ_BYTES];
@@ -82,7 +94,14 @@ async fn put(bus: &Unibus, subject: &Subject, path: &Path, name: Option<&str>, o
     }
     let stored = writer.finish().await.during(&step)?;
     bar.end();
-    told(&MessagePlace { subject: subject.clone(), sequence: stored.sequence.0 }, &name, stored.size, None, out)
+    told(
+        &MessagePlace { subject: subject.clone(), sequence: stored.sequence.0.into() },
+        &name,
+        stored.size,
+        None,
+        stored.duplicate,
+        out,
+    )
 }
 
 async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) -> Result<()> {
@@ -108,7 +127,7 @@ async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) ->
     }
     bar.end();
     match target.finish().map_err(|error| unwritten(error, &step))? {
-        Some(path) => told(id, reader.name(), reader.size(), Some(&path), out),
+        Some(path) => told(id, reader.name(), reader.size(), Some(&path), None, out),
         None => Ok(()),
     }
 }
@@ -121,7 +140,14 @@ fn unwritten(error: io::Error, step: &str) -> Failure {
     }
 }
 
-fn told(id: &MessagePlace, name: &str, size: u64, file: Option<&Path>, out: Output) -> Result<()> {
+fn told(
+    id: &MessagePlace,
+    name: &str,
+    size: u64,
+    file: Option<&Path>,
+    duplicate: Option<Comparison>,
+    out: Output,
+) -> Result<()> {
     let file = file.map(|path| path.display().to_string());
     out.either(
         "blob",
@@ -129,15 +155,19 @@ fn told(id: &MessagePlace, name: &str, size: u64, file: Option<&Path>, out: Outp
             json!({
                 "id": id.to_string(),
                 "subject": id.subject.as_str(),
-                "sequence": id.sequence,
+                "sequence": id.sequence.sequence().0,
                 "name": name,
                 "size": size,
                 "file": file,
+                "content": duplicate.map(Comparison::as_str),
             })
         },
         || file.clone().unwrap_or_else(|| id.to_string()),
     )?;
-    if file.is_none() {
+    if let Some(content) = duplicate {
+        out.hint(format!("stored: nothing new, known already as {id}"));
+        out.warn_of_duplicate("the file", content);
+    } else if file.is_none() {
         let size = bytes(size);
         out.hint(format!(
             "stored the file {name} ({size}), fsynced on a majority of the nodes\nnext: unibusctl blob get {id}"

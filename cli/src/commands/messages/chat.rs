@@ -4,10 +4,9 @@ use std::io::IsTerminal;
 
 use tokio::io::BufReader;
 use tokio::sync::watch;
-use unibus_client::e2e::{Opened, Refusal};
-use unibus_client::{Item, Message, Messages, Received, RoomPublisher, Start, Unibus, headers};
+use unibus_client::e2e::Refusal;
+use unibus_client::{Item, Message, MessageRef, Messages, Received, RoomPublisher, Subscribe, Unibus, headers};
 use unibus_proto::limits::BODY_BYTES_MAX;
-use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use crate::args::{ChatArgs, Global};
@@ -31,8 +30,9 @@ pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     let bus = bus(client)?;
     let screen = Screen { out, thread: args.thread.as_deref() };
     let step = format!("chat in {}", args.subject);
-    let start = show_earlier(&bus, args, &screen).await.map_err(|failure| failure.during(&step))?;
-    let mut messages = bus.subscribe(args.subject.as_str()).start(start).await.during(&step)?;
+    let subscribe = subscribe(&bus, args, out).await.map_err(|failure| failure.during(&step))?;
+    let mut messages = subscribe.await.during(&step)?;
+    show_earlier(&mut messages, &screen).await.map_err(|failure| failure.during(&step))?;
     if std::io::stdin().is_terminal() {
         out.hint(format!("type a message, or {COMMANDS}"));
     }
@@ -58,36 +58,28 @@ pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     ended.and(messages.finish().await.during(&step))
 }
 
-/// Shows the newest messages of the room, and returns the start of those that follow.
-async fn show_earlier(bus: &Unibus, args: &ChatArgs, screen: &Screen<'_>) -> Result<Start> {
-    const STEP: &str = "read the room";
-    let room = bus.room(args.subject.as_str()).await.during(STEP)?;
-    if args.last == 0 || room.policy.is_some_and(|policy| !policy.persist) {
-        return Ok(Start::Latest);
+/// The subscription that begins with the newest messages of the room.
+async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscribe> {
+    let room = bus.room(args.subject.as_str()).await.during("read the room")?;
+    let subscribe = bus.subscribe(args.subject.as_str());
+    let last = args.last.into();
+    if last == 0 || room.policy.is_some_and(|policy| !policy.persist) {
+        return Ok(subscribe);
     }
-    if args.thread.is_some() && room.head - room.floor.min(room.head) > args.last.into() {
-        let last = args.last;
-        screen
-            .out
-            .talk(format!("note: the thread is searched in the room's newest {last} messages; --last N reads more"));
+    if args.thread.is_some() && room.head.saturating_sub(room.floor) > last {
+        out.talk(format!("note: the thread is searched in the room's newest {last} messages; --last N reads more"));
     }
-    let first = bus.client().first_of_last(&args.subject, args.last.into()).await.during(STEP)?;
-    let mut start = first.map_or(Start::Earliest, Start::Sequence);
-    let reader = bus.reader();
-    let subject = args.subject.as_str();
-    let count = args.last as usize;
-    let mut page = stored::page_of_last(&reader, subject, start, count).await.during(STEP)?;
+    Ok(subscribe.from_last(last))
+}
+
+/// Shows the messages that were stored before the subscription.
+async fn show_earlier(messages: &mut Messages, screen: &Screen<'_>) -> Result<()> {
     loop {
-        for Opened { message, refusal, .. } in &page.messages {
-            screen.show(message, *refusal)?;
+        match messages.next_item().await.transpose().during("read the room")? {
+            Some((Item::Message(message), refusal)) => screen.show(&message, refusal)?,
+            Some((Item::Roster(_), _)) => {}
+            Some((Item::CaughtUp, _)) | None => return Ok(()),
         }
-        if page.next > Sequence(0) {
-            start = Start::Sequence(page.next);
-        }
-        if page.messages.is_empty() || page.next.0 > room.head {
-            return Ok(start);
-        }
-        page = reader.read(subject, start, count).await.during(STEP)?;
     }
 }
 
@@ -171,8 +163,8 @@ fn content(message: &Received, envelope: &Envelope, refusal: Option<Refusal>) ->
 #[derive(Debug, PartialEq, Eq)]
 enum Typed<'a> {
     Say(&'a str),
-    Reply(u64, &'a str),
-    React(u64, &'a str),
+    Reply(MessageRef, &'a str),
+    React(MessageRef, &'a str),
     Thread(Option<&'a str>),
     Quit,
 }
@@ -265,7 +257,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    async fn message(&self, sequence: u64) -> Result<Received> {
+    async fn message(&self, sequence: MessageRef) -> Result<Received> {
         let place = MessagePlace { subject: self.subject.clone(), sequence };
         Ok(stored::message(self.bus, &place, &format!("find message #{sequence}")).await?.message)
     }
@@ -280,8 +272,8 @@ mod tests {
         for (line, typed) in [
             ("hello /quit", Typed::Say("hello /quit")),
             ("//etc is full", Typed::Say("/etc is full")),
-            ("/reply #7  yes, it is", Typed::Reply(7, "yes, it is")),
-            ("/react 7 +1", Typed::React(7, "+1")),
+            ("/reply #7  yes, it is", Typed::Reply(7.into(), "yes, it is")),
+            ("/react 7 +1", Typed::React(7.into(), "+1")),
             ("/thread next release", Typed::Thread(Some("next release"))),
             ("/thread", Typed::Thread(None)),
             ("/quit", Typed::Quit),

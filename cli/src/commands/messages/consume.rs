@@ -187,13 +187,13 @@ impl Work {
     async fn handle(self: Arc<Self>, job: Job) -> Handled {
         self.waits.over();
         match &self.command[..] {
-            [] => self.print(job.message).await,
+            [] => self.print(job).await,
             [program, arguments @ ..] => self.execute(program, arguments, job).await,
         }
     }
 
     /// Prints a message. It is done once it is written, or in a pipe once its reader has taken it.
-    async fn print(&self, message: Received) -> Handled {
+    async fn print(&self, job: Job) -> Handled {
         let last_chance = async {
             // A file takes everything at once.
             match self.reader {
@@ -204,15 +204,16 @@ impl Work {
         };
         tokio::select! {
             biased;
-            written = self.write(message) => written,
+            written = self.write(job) => written,
             () = last_chance => Err(JobError::shutdown()),
         }
     }
 
-    async fn write(&self, message: Received) -> Handled {
+    async fn write(&self, Job { message, position, .. }: Job) -> Handled {
         let mut sink = self.sink.lock().await;
         let file = if sink.is_raw() { self.file_of(&message)? } else { None };
         let Some(mut file) = file else {
+            sink.set_position(Some(position));
             let bytes = sink.render(&Item::Message(message)).map_err(|error| self.output_failed(error))?;
             return self.hand_over(&mut sink, &bytes).await;
         };
@@ -260,9 +261,10 @@ impl Work {
 
     /// Runs the command for a job. The reasons for failures name nothing from the message, because nodes read them.
     async fn execute(&self, name: &str, arguments: &[String], job: Job) -> Handled {
-        let Job { message, deliveries, .. } = job;
+        let Job { message, deliveries, position, .. } = job;
         let mut environment = Environment::of(&message);
         environment.set("UNIBUS_SEQUENCE", &message.sequence);
+        environment.set("UNIBUS_POSITION", &position);
         environment.set("UNIBUS_DELIVERIES", &deliveries);
         let input = match self.file_of(&message)? {
             None => Input::Body(message.body),
@@ -355,6 +357,7 @@ impl Work {
             let mut sink = self.sink.try_lock().expect("deferred messages are reported between handlers");
             // The line must not land inside the output of a command that runs in parallel.
             let _stdout = io::stdout().lock();
+            sink.set_position(None);
             if let Err(error) = sink.write_unreadable(message, refusal).and_then(|()| sink.flush()) {
                 self.output_failed(error);
             }

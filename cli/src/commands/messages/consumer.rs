@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
-use unibus_client::{Client, ConsumerUpdate, Start};
+use unibus_client::{Client, ConsumerUpdate, MessageRef, Start};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
@@ -17,7 +17,6 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Consumer, ConsumerSettings, FilterConsumer, PutConsumerResponse, RoomRole};
 
 pub use self::explain::explain;
-use super::range::start_at;
 use crate::args::{ConsumerArgs, ConsumerCommand, ConsumerPutArgs, Global};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count, thousands};
@@ -36,10 +35,10 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
         ConsumerCommand::Put(args) => put_all(&client, args, out).await,
         ConsumerCommand::List { rooms, all } => list(&client, rooms, *all, out).await,
         ConsumerCommand::Retry { rooms, name, sequences, waiting: true } => {
-            dead::hasten(&client, rooms, name, sequences, out).await
+            dead::hasten(&client, rooms, name, &resolve(&client, rooms, sequences).await?, out).await
         }
         ConsumerCommand::Retry { rooms, name, sequences, .. } => {
-            dead::retry(&client, rooms, name, sequences, out).await
+            dead::retry(&client, rooms, name, &resolve(&client, rooms, sequences).await?, out).await
         }
         ConsumerCommand::Reset { rooms, name, to } => reset(&client, rooms, name, *to, out).await,
         ConsumerCommand::Skip { subject, name, before } => skip(&client, subject, name, *before, out).await,
@@ -216,6 +215,23 @@ fn own_sequences(sequence: u64, rooms: &SubjectFilter) -> Failure {
     ))
 }
 
+/// The sequences of messages that a user has named. A position is checked, and needs the name of its room.
+async fn resolve(client: &Client, rooms: &SubjectFilter, messages: &[MessageRef]) -> Result<Vec<u64>> {
+    let mut sequences = Vec::with_capacity(messages.len());
+    for &message in messages {
+        sequences.push(match (rooms.as_subject(), message) {
+            (Some(subject), _) => client.resolve(subject, message).await?.0,
+            (None, MessageRef::Sequence(sequence)) => sequence.0,
+            (None, _) => return Err(position_with_filter(rooms)),
+        });
+    }
+    Ok(sequences)
+}
+
+fn position_with_filter(rooms: &SubjectFilter) -> Failure {
+    Failure::usage(format!("found the filter {rooms}, but a position belongs to one room")).remedy("name that room")
+}
+
 /// Creates or changes the consumer of a room, or of each room that a filter selects.
 async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result<()> {
     check_key(args.key.as_deref().unwrap_or_default(), out);
@@ -223,6 +239,9 @@ async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result
         return put(client, args, &subject, out).await;
     }
     let ConsumerPutArgs { rooms, name, .. } = args;
+    if matches!(args.from, Some(StartAt::Message(MessageRef::Position(_)))) {
+        return Err(position_with_filter(rooms));
+    }
     let known = in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
     let known: BTreeSet<Subject> = known.into_iter().map(|(subject, _)| subject).collect();
     let update = ConsumerUpdate::default().settings(settings(args)).key(args.key.as_deref().unwrap_or_default());
@@ -232,7 +251,7 @@ async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result
     let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
 
     let subjects = if is_put { matching_rooms(client, rooms).await? } else { stored_rooms(client, rooms).await? };
-    if is_put && !matches!(args.from, Some(StartAt::Sequence(_))) {
+    if is_put && !matches!(args.from, Some(StartAt::Message(_))) {
         for (subject, consumer) in in_rooms(client, subjects.clone(), name).await? {
             let created = !known.contains(&subject);
             report_put(
@@ -296,9 +315,13 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     let name = &args.name;
     let settings = settings(args);
     // `earliest` and `latest` only apply to a new consumer: scripts that create one at each start do not repeat work.
-    let moves = matches!(args.from, Some(StartAt::Sequence(_)));
+    let moves = matches!(args.from, Some(StartAt::Message(_)));
     let key = args.key.as_deref().unwrap_or_default();
-    let put = client.change_ordered_consumer(subject, name, key, settings, args.from.map(start_at), moves).await;
+    let start = match args.from {
+        Some(from) => Some(from.resolve(client, subject).await?),
+        None => None,
+    };
+    let put = client.change_ordered_consumer(subject, name, key, settings, start, moves).await;
     let (mut consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
     if let Some(users) = sharing(args) {
         let shared = client.share_consumer(subject, name, users).await;
@@ -358,11 +381,11 @@ async fn reset(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, to: 
     let to = match to {
         Place::Earliest => Start::Earliest,
         Place::Latest => Start::Latest,
-        Place::Sequence(sequence) if !is_one => {
+        Place::Message(MessageRef::Sequence(Sequence(sequence))) if !is_one => {
             return Err(own_sequences(sequence, rooms)
                 .remedy("name one room instead of a filter, or give a time, `earliest` or `latest` as the position"));
         }
-        Place::Sequence(sequence) => Start::Sequence(Sequence(sequence)),
+        Place::Message(message) => Start::Sequence(Sequence(resolve(client, rooms, &[message]).await?[0])),
         Place::Time(moment) => Start::TimeMs(place::time_ms(client, "--to", moment, out).await?),
     };
     for subject in &subjects_with(client, rooms, name).await? {
@@ -409,8 +432,9 @@ async fn explain_skipped_jobs(client: &Client, subject: &Subject, out: Output) -
     true
 }
 
-async fn skip(client: &Client, subject: &Subject, name: &ConsumerName, before: u64, out: Output) -> Result<()> {
+async fn skip(client: &Client, subject: &Subject, name: &ConsumerName, before: MessageRef, out: Output) -> Result<()> {
     let step = format!("skip messages of consumer {name} of {subject}");
+    let Sequence(before) = client.resolve(subject, before).await.during(&step)?;
     let end = client.room(subject).await.during(&step)?.head + 1;
     if before > end {
         let message =

@@ -17,9 +17,8 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     let client = Session::open(global, out)?.client;
     if let Some(name) = &args.consumer {
         let client = consumer::of_owner(client, args.owner.as_ref());
-        return consumer::explain(&client, (&args.subject, name), args.sequence, out)
-            .await
-            .map(|()| Exit::Done.number());
+        let sequence = client.resolve(&args.subject, args.sequence).await?;
+        return consumer::explain(&client, (&args.subject, name), sequence.0, out).await.map(|()| Exit::Done.number());
     }
     let bus = bus(client)?;
     let step = format!("explain {} {}", args.subject, args.sequence);
@@ -33,7 +32,7 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
         || {
             json!({
                 "subject": args.subject.as_str(),
-                "sequence": args.sequence,
+                "sequence": message.sequence.0,
                 "user": &*message.user,
                 "device": message.device.to_string(),
                 "encrypted": was_sealed,

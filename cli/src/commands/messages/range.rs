@@ -15,7 +15,7 @@ const CLOCKS_APART: Duration = Duration::from_secs(1);
 
 /// The part of a timeline to show.
 pub struct Range {
-    /// Start in each room, unless `--last` is given.
+    /// Start in each room, unless `--last` or a position is given.
     pub start: Start,
     /// Ends at the newest message that is stored now.
     pub until_end: bool,
@@ -29,7 +29,7 @@ impl Range {
     /// The range that the arguments select. Times are relative to the clock of a node, as that of this machine may be
     /// wrong.
     pub async fn of(args: &SubArgs, client: &Client, out: Output) -> Result<Self> {
-        let start = args.from.map_or(Start::Latest, start_at);
+        let start = args.from.map_or(Start::Latest, StartAt::unchecked);
         let mut range = Self { start, until_end: args.until_end, until_ms: None, ends: None };
         if args.since.is_none() && args.until.is_none() {
             return Ok(range);
@@ -63,9 +63,4 @@ impl Range {
         }
         Ok(range)
     }
-}
-
-/// The position that an option names.
-pub fn start_at(from: StartAt) -> Start {
-    from.into()
 }

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 use unibus_client::e2e::Refusal;
-use unibus_client::{Item, Received, RosterChange};
+use unibus_client::{Item, Position, Received, RosterChange};
 use unibus_proto::v1::{Blob, RosterEvent, RosterOp};
 
 use crate::commands::rooms::room::role_name;
@@ -69,6 +69,8 @@ pub struct Sink {
     messages: u64,
     bytes: u64,
     last: Option<u64>,
+    /// The position of the next message, for JSON.
+    position: Option<Position>,
     unopened: PassedOver,
     files: PassedOver,
 }
@@ -101,7 +103,7 @@ impl Sink {
         };
         let writer = BufWriter::with_capacity(WRITE_BYTES, stdout);
         let (unopened, files) = (PassedOver::default(), PassedOver::default());
-        Ok(Self { writer, out, style, messages: 0, bytes: 0, last: None, unopened, files })
+        Ok(Self { writer, out, style, messages: 0, bytes: 0, last: None, position: None, unopened, files })
     }
 
     /// Returns whether only bodies are written.
@@ -114,6 +116,11 @@ impl Sink {
         self.style.ending_after(last_byte)
     }
 
+    /// Sets the position of the message that is written next.
+    pub fn set_position(&mut self, position: Option<Position>) {
+        self.position = position;
+    }
+
     /// Writes an item.
     pub fn write(&mut self, item: &Item) -> io::Result<()> {
         if let Item::Message(message) = item {
@@ -124,13 +131,13 @@ impl Sink {
                 self.files.note(message);
             }
         }
-        write_item(&mut self.writer, item, self.style)
+        write_item(&mut self.writer, item, self.position, self.style)
     }
 
     /// The bytes that [`write`](Self::write) would write.
     pub fn render(&self, item: &Item) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        write_item(&mut bytes, item, self.style)?;
+        write_item(&mut bytes, item, self.position, self.style)?;
         Ok(bytes)
     }
 
@@ -150,7 +157,7 @@ impl Sink {
         match self.style {
             Style::Raw | Style::Lines => Ok(()),
             Style::Json => {
-                let mut value = describe(message);
+                let mut value = describe(message, self.position);
                 value["body"] = Value::Null;
                 value["unreadable"] = refusal.as_str().into();
                 writeln!(self.writer, "{}", with_schema("message", value))
@@ -242,7 +249,7 @@ impl Sink {
     }
 }
 
-fn write_item(writer: &mut impl Write, item: &Item, style: Style) -> io::Result<()> {
+fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, style: Style) -> io::Result<()> {
     match (style, item) {
         (_, Item::CaughtUp) | (Style::Raw | Style::Lines, Item::Roster(_)) => Ok(()),
         (Style::Raw | Style::Lines, Item::Message(message)) if message.blob().is_some() => Ok(()),
@@ -250,7 +257,9 @@ fn write_item(writer: &mut impl Write, item: &Item, style: Style) -> io::Result<
             writer.write_all(&message.body)?;
             writer.write_all(style.ending_after(message.body.last().copied()))
         }
-        (Style::Json, Item::Message(message)) => writeln!(writer, "{}", with_schema("message", describe(message))),
+        (Style::Json, Item::Message(message)) => {
+            writeln!(writer, "{}", with_schema("message", describe(message, position)))
+        }
         (Style::Json, Item::Roster(change)) => {
             writeln!(writer, "{}", with_schema("roster_event", describe_roster(change)))
         }
@@ -299,7 +308,7 @@ fn place_words(message: &Received) -> String {
 }
 
 /// The JSON shape of a message.
-fn describe(message: &Received) -> Value {
+fn describe(message: &Received, position: Option<Position>) -> Value {
     let headers: Vec<_> =
         message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value })).collect();
     // The body of such a message has the blob's key, and printed output is often kept.
@@ -308,6 +317,7 @@ fn describe(message: &Received) -> Value {
         "room_id": message.room_id.to_string(),
         "subject": &*message.subject,
         "sequence": place(message),
+        "position": position.map(|position| position.to_string()),
         "ephemeral": message.ephemeral,
         "time": rfc3339(message.time_ms),
         "user": &*message.user,
@@ -378,7 +388,7 @@ mod tests {
 
     fn written(item: &Item, style: Style) -> String {
         let mut bytes = Vec::new();
-        write_item(&mut bytes, item, style).unwrap();
+        write_item(&mut bytes, item, None, style).unwrap();
         String::from_utf8(bytes).unwrap()
     }
 
@@ -386,7 +396,7 @@ mod tests {
     fn raw_is_the_bodies_and_nothing_else() {
         let mut bytes = Vec::new();
         for item in [message(b"\xff\n"), roster(), Item::CaughtUp, message(b"no end")] {
-            write_item(&mut bytes, &item, Style::Raw).unwrap();
+            write_item(&mut bytes, &item, None, Style::Raw).unwrap();
         }
         assert_eq!(bytes, b"\xff\nno end");
     }

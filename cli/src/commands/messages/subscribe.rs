@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::future::pending;
 use std::time::Duration;
 
-use unibus_client::{Item, Messages, SubscribeOptions};
+use unibus_client::{Item, MessageRef, Messages, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 
@@ -14,6 +14,7 @@ use super::sink::{Form, Sink};
 use crate::args::{Global, SubArgs};
 use crate::exit::{Failure, Result};
 use crate::output::{Output, count};
+use crate::parse::StartAt;
 use crate::reader::{self, Reader};
 use crate::session::{During, bus};
 use crate::stop::interrupted;
@@ -40,9 +41,11 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         let patience = range.until_end.then_some(global.timeout);
         let options = SubscribeOptions { until_end: range.until_end, patience, ..SubscribeOptions::default() };
         let subscribe = bus.subscribe(args.filter.as_str()).options(options);
-        let subscribe = match args.last {
-            Some(count) => subscribe.from_last(count),
-            None => subscribe.start(range.start),
+        let subscribe = match (args.last, args.after, args.from) {
+            (Some(count), ..) => subscribe.from_last(count),
+            (_, Some(position), _) => subscribe.after(position),
+            (.., Some(StartAt::Message(MessageRef::Position(position)))) => subscribe.from_position(position),
+            _ => subscribe.start(range.start),
         };
         Ok::<_, Failure>((range, subscribe.await.during(&step)?))
     };
@@ -172,6 +175,7 @@ impl Pump {
                     continue;
                 }
             }
+            self.sink.set_position(self.messages.last_position());
             match (item, refusal) {
                 (Item::Message(message), Some(refusal)) => {
                     self.sink.warn_of_gap(&message, refusal);

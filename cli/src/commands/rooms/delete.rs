@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use serde_json::json;
-use unibus_client::{Client, Error, PurgeBefore};
+use unibus_client::{Client, Error, MessageRef, PurgeBefore};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -49,10 +49,12 @@ pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global
     let client = Session::open(global, out)?.client;
     let step = format!("purge room {subject}");
     let room = client.room(subject).await.during(&step)?;
+    let id = id_of(&room, &step)?;
     let (before, words) = match before {
         Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
         Place::Latest => (PurgeBefore::Sequence(Sequence(room.head + 1)), "everything".into()),
-        Place::Sequence(sequence) => {
+        Place::Message(message) => {
+            let Sequence(sequence) = client.resolve(id, message).await.during(&step)?;
             if sequence > room.head + 1 {
                 let head = room.head;
                 let message = format!(
@@ -70,7 +72,6 @@ pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global
         }
     };
     confirm_loss(global, out, &format!("{words} in {subject} will be deleted for every reader"), subject.as_str())?;
-    let id = id_of(&room, &step)?;
     let purged = client.purge_room(id, before).await.during(step)?;
     out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
     let done = format!("the purged part of room {subject} cannot be read");
@@ -86,10 +87,11 @@ pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global
 }
 
 /// Runs `room erase`.
-pub async fn erase(subject: &Subject, sequence: u64, wait: bool, global: &Global, out: Output) -> Result<()> {
+pub async fn erase(subject: &Subject, message: MessageRef, wait: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let step = format!("erase message {sequence} of room {subject}");
+    let step = format!("erase message {message} of room {subject}");
     let id = id_of(&client.room(subject).await.during(&step)?, &step)?;
+    let Sequence(sequence) = client.resolve(id, message).await.during(&step)?;
     let consequence = format!("message {sequence} in {subject} will be erased for every reader");
     confirm_loss(global, out, &consequence, subject.as_str())?;
     let wipe = client.erase_message(id, Sequence(sequence)).await.during(step)?;

@@ -1,15 +1,16 @@
 //! `schedule`, and `pub` with `--in` or `--at`.
 
 use serde_json::{Value, json};
-use unibus_client::Client;
-use unibus_client::state::{Entry, RoomState, StateKind, When};
+use unibus_client::state::{Entry, RoomState, StateError, StateKind, When};
+use unibus_client::{Client, Comparison, ErrorCode, MessageId};
 use unibus_proto::input::text::shell_word;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::timetable::Times;
 
 use super::entries::{describe, encoded, shown, shown_due, shown_value};
 use super::{open, require_readable, state_of, value};
-use crate::args::{Global, Once, PubArgs, ScheduleCommand, SchedulePutArgs};
+use crate::args::{Global, IdScope, Once, PubArgs, ScheduleCommand, SchedulePutArgs};
 use crate::commands::rooms::room::age_words;
 use crate::exit::{Failure, Result};
 use crate::output::Output;
@@ -41,8 +42,12 @@ pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Resu
     let client = Session::open(global, out)?.client;
     let when = when_once(&args.once, &client, out).await?;
 
-    let name = format!("pub-{}", random_word());
-    Draft { subject, name: &name, when, headers: &args.header, body }.put(&client, out).await?;
+    // A repeated command must print the same name.
+    let scope = if args.id_scope == Some(IdScope::Room) { "" } else { client.identity().handle.as_str() };
+    let word_of_id = |id: &str| hex::encode(&sha256(format!("{scope}\0{id}").as_bytes())[..8]);
+    let name = format!("pub-{}", args.id.as_deref().map_or_else(random_word, word_of_id));
+    let id = args.id.as_deref().map(|id| IdScope::id(args.id_scope, id));
+    Draft { subject, name: &name, when, headers: &args.header, body, id }.put(&client, out).await?;
     out.hint(format!("to cancel it: unibusctl schedule remove {subject} {name}"));
     Ok(())
 }
@@ -61,7 +66,7 @@ async fn put(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()>
         Some(when) => when,
         None => when_once(&args.once, &client, out).await?,
     };
-    Draft { subject, name, when, headers: &args.header, body }.put(&client, out).await
+    Draft { subject, name, when, headers: &args.header, body, id: None }.put(&client, out).await
 }
 
 /// The time that `--in` or `--at` gives. It is compared with the clock of a node, as that of this machine may be wrong.
@@ -89,24 +94,49 @@ struct Draft<'a> {
     when: When,
     headers: &'a [(String, String)],
     body: Vec<u8>,
+    id: Option<MessageId>,
 }
 
 impl Draft<'_> {
     /// Puts the schedule, and prints its name.
     async fn put(self, client: &Client, out: Output) -> Result<()> {
-        let Self { subject, name, when, headers, body } = self;
+        let Self { subject, name, when, headers, body, id } = self;
         let times = times_in_words(&when);
         let write = state_of(client, subject).await?.schedule(name, when, body);
         let write = headers.iter().fold(write, |write, (name, value)| write.header(name, value));
-        let written = write.await.during(format!("put schedule {name:?} into {subject}"))?;
+        // A delay can outlast the room's memory of the id, and the waiting message must not be replaced then.
+        let write = id.into_iter().fold(write, |write, id| write.id(id).if_absent());
+        let step = format!("put schedule {name:?} into {subject}");
+        let written = match write.await {
+            Err(StateError::ConditionFailed { .. }) => {
+                let message = format!("{step}: an earlier message with this id is still waiting; nothing was changed");
+                let remedy = format!("use another --id, or cancel it: unibusctl schedule remove {subject} {name}");
+                return Err(Failure::of_code(ErrorCode::IdReused, message).remedy(remedy));
+            }
+            written => written.during(step)?,
+        };
 
         let next = rfc3339(written.due_ms.unwrap_or_default());
         out.either(
             "schedule_put",
-            || json!({ "subject": subject.as_str(), "name": name, "revision": written.revision, "next": next }),
+            || {
+                json!({
+                    "subject": subject.as_str(),
+                    "name": name,
+                    "revision": written.revision,
+                    "next": next,
+                    "content": written.duplicate.map(Comparison::as_str),
+                })
+            },
             || name.into(),
         )?;
-        out.hint(format!("scheduled: {times}; due at {next}"));
+        match written.duplicate {
+            Some(content) => {
+                out.hint(format!("scheduled: nothing new, known already; the first was put for {next}"));
+                out.warn_of_duplicate("the message", content);
+            }
+            None => out.hint(format!("scheduled: {times}; due at {next}")),
+        }
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use unibus_client::e2e::AckFuture;
+use unibus_client::headers::REPLY_TO;
 use unibus_client::proto::code::Outcome;
 use unibus_client::{Error, ErrorCode, Message, MessageId, Position, RoomPublisher, Unibus};
 
@@ -53,7 +54,9 @@ struct Question {
     answered_at: Instant,
 }
 
-/// Refuses replies to messages that a restore has lost. One lookup covers all replies that were queued before it.
+/// Refuses replies to messages that a restore has lost, before they are sent. Older nodes make no such check, and in an
+/// encrypted room a refusal by the nodes also fails the messages queued behind the reply.
+/// One lookup covers all replies that were queued before it.
 #[derive(Default)]
 struct RestoreCheck {
     /// The time at which the last lookup began, and the history that it found.
@@ -91,6 +94,15 @@ impl Lanes {
             Ok(position) => position.map(|position| Question { position, answered_at: Instant::now() }),
             Err(error) => return replies.end(Err(error)),
         };
+        let mut message = message(headers, body);
+        if let Some(Question { position, .. }) = question {
+            let sequence = position.sequence.to_string();
+            let reference = message.headers.iter_mut().find(|header| header.name == REPLY_TO);
+            if let Some(header) = reference.filter(|header| header.value == sequence) {
+                header.value = position.to_string();
+            }
+        }
+
         let mut lanes = locked(&self.0);
         let entrance = lanes.entry((to, ttl_ms)).or_insert_with_key(|key| {
             let (queue, queued) = mpsc::unbounded_channel();
@@ -99,7 +111,7 @@ impl Lanes {
             Entrance { queue, task: tokio::spawn(lane.run()) }
         });
         // A lane removes its entrance before it ends, and only a stopped engine ends it otherwise.
-        drop(entrance.queue.send(Queued { id, message: message(headers, body), question, replies, is_resent: false }));
+        drop(entrance.queue.send(Queued { id, message, question, replies, is_resent: false }));
     }
 
     /// Waits until every queued message has its answer.

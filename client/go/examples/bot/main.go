@@ -18,7 +18,7 @@ func answer(ctx context.Context, m *unibus.Message) error {
 		return err
 	}
 	// The id keeps a job that is delivered twice from being answered twice.
-	id := fmt.Sprintf("pong-%d-%d", m.Sequence, m.Time.UnixMilli())
+	id := fmt.Sprintf("pong-%d", m.Sequence)
 	_, err = m.Reply(ctx, []byte("pong"), unibus.ID(id))
 	return err
 }

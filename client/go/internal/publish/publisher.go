@@ -26,6 +26,7 @@ type Message struct {
 	Body    []byte
 	ID      *v1.MessageId
 	TTL     time.Duration
+	ReplyTo *v1.Position
 	// IsPart marks a part of a file, which is encrypted with the file's key already.
 	IsPart bool
 	// OnFailure, if set, is called before Done is closed.

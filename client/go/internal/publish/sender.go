@@ -298,7 +298,7 @@ func (s *sender) admit() error {
 		return nil
 	}
 	for _, m := range s.waiting[:count] {
-		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart}
+		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart, ReplyTo: m.ReplyTo}
 		var err error
 		switch {
 		case m.IsPart:
@@ -356,6 +356,9 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 				s.renumber(x, answer, reject)
 				return err
 			}
+			if err.Code == fault.OutOfRange {
+				err = LostQuestion(err)
+			}
 			s.reject(s.advance(count), err)
 		} else {
 			s.accept(s.advance(count), outcome, answer.TimeMs)
@@ -369,6 +372,12 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 		return fault.New(fault.OutcomeUnknown, "the node's answer does not cover the request")
 	}
 	return nil
+}
+
+// LostQuestion completes the error of a reply to a message that a restore has lost.
+func LostQuestion(err *fault.Error) *fault.Error {
+	err.Retry = fault.Never
+	return fault.Advise(err, "drop the answer, or publish it as a message that is no reply")
 }
 
 // renumber moves the messages in flight to a new producer if the nodes have forgotten this one or lost its newest

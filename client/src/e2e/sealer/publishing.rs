@@ -150,6 +150,11 @@ impl<P: Platform> Sealer<P> {
         Err(changed_too_often(room))
     }
 
+    /// Returns whether the verified roster of a room lets writers use keyrings, so that it is not forward secret.
+    pub(in crate::e2e) async fn has_keyrings(&self, room: RoomId) -> bool {
+        self.state.lock().await.rosters.get(&room).is_some_and(Roster::uses_keyrings)
+    }
+
     /// Makes sure that the stored ratchets may be used, and returns whether this store is the one that receives the
     /// device's letters. In a room with keyrings it need not be: any number of replicas can send letters.
     async fn prepare_letters(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
@@ -351,7 +356,12 @@ impl<P: Platform> Sealer<P> {
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
             let sealed =
                 SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, history, ..sealed };
-            (job.outgoing.with_body(sealed.encode_to_vec()), *job)
+            let mut outgoing = job.outgoing.with_body(sealed.encode_to_vec());
+            // The room may have become forward secret since the message was queued.
+            if let Some(id) = outgoing.id.as_mut().filter(|_| keyring.is_none()) {
+                id.0.digest = None;
+            }
+            (outgoing, *job)
         }));
 
         state.sealed.insert(room, sealing.last());

@@ -70,7 +70,7 @@ impl Message {
     }
 
     pub(crate) fn into_wire(self) -> OutgoingMessage {
-        OutgoingMessage { headers: self.headers, body: self.body, part: false, id: None }
+        OutgoingMessage { headers: self.headers, body: self.body, ..OutgoingMessage::default() }
     }
 }
 

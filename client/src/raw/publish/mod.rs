@@ -25,13 +25,14 @@ mod window;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use unibus_machine::IDS_LEVEL;
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::position::Sequence;
@@ -39,8 +40,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
 pub(crate) use feed::Feed;
-pub use id::MessageId;
-pub(crate) use id::{IDS_LEVEL, Outgoing};
+pub(crate) use id::Outgoing;
+pub use id::{Comparison, MessageId};
 pub use message::Message;
 pub use resume::ResumePoint;
 
@@ -107,9 +108,6 @@ pub struct PublisherBuilder<P: Platform> {
 
 /// Feature level from which a node knows messages with a time to live.
 const TTL_LEVEL: u32 = 6;
-/// Interval and number of the lookups that wait for a feature level: a cluster raises it within 8 s.
-const LEVEL_LOOK: Duration = Duration::from_millis(250);
-const LEVEL_LOOKS_MAX: u32 = 32;
 
 impl<P: Platform> Client<P> {
     /// A publisher for a room, with a new producer id.
@@ -266,7 +264,7 @@ impl<P: Platform> PublisherBuilder<P> {
         let is_signed = room.policy.is_some_and(|policy| policy.sign);
         Ok(Publisher {
             signer: is_signed.then(|| Box::new(Signer::new(&self.client, room_id))),
-            knows_ids: AtomicBool::new(room.feature_level >= IDS_LEVEL),
+            level: AtomicU32::new(room.feature_level),
             room,
             published_before: point.published(first) - earlier.refused,
             last_before: earlier.last,
@@ -286,7 +284,8 @@ impl<P: Platform> PublisherBuilder<P> {
 #[derive(Debug)]
 pub struct Publisher {
     room: v1::Room,
-    knows_ids: AtomicBool,
+    /// The cluster's feature level when it was last looked up.
+    level: AtomicU32,
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
     published_before: u64,
@@ -346,13 +345,21 @@ impl Publisher {
         self.feed.enqueue(outgoing, trace::current()).await
     }
 
-    /// Returns whether all nodes know message ids. An older node would store a message whatever its id.
-    pub(crate) async fn knows_ids<P: Platform>(&self, client: &Client<P>) -> Result<bool, Error> {
-        if !self.knows_ids.load(Ordering::Relaxed) {
-            let id = RoomId::from_bytes(&self.room.room_id).expect("it was checked when the publisher opened");
-            self.knows_ids.store(client.room(id).await?.feature_level >= IDS_LEVEL, Ordering::Relaxed);
+    pub(crate) fn room_id(&self) -> RoomId {
+        RoomId::from_bytes(&self.room.room_id).expect("it was checked when the publisher opened")
+    }
+
+    /// The cluster's feature level when it was last looked up.
+    pub(crate) fn level(&self) -> u32 {
+        self.level.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the cluster has a feature level by now. An older node would ignore the fields of that level.
+    pub(crate) async fn has_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
+        if self.level() < level {
+            self.level.fetch_max(client.room(self.room_id()).await?.feature_level, Ordering::Relaxed);
         }
-        Ok(self.knows_ids.load(Ordering::Relaxed))
+        Ok(self.level() >= level)
     }
 
     /// Fails unless the room can remember message ids. Waits for a cluster that is about to enable them.
@@ -361,25 +368,18 @@ impl Publisher {
             let message = "message id: the room is ephemeral and remembers no ids; publish without one";
             return Err(Error::new(ErrorCode::Invalid, message));
         }
-        for _ in 0..LEVEL_LOOKS_MAX {
-            if self.knows_ids(client).await? {
-                return Ok(());
-            }
-            client.check_level("message id", IDS_LEVEL, "remember message ids").await?;
-            client.core.platform.sleep(LEVEL_LOOK).await;
+        if self.level() < IDS_LEVEL {
+            let level = client.require_id_level(self.room_id(), IDS_LEVEL, "message ids").await?;
+            self.level.fetch_max(level, Ordering::Relaxed);
         }
-        let message = "message ids stay off until every node runs a version that knows them; nothing was stored; start or \
-             upgrade the nodes that `unibusctl status` shows as missing";
-        Err(Error::new(ErrorCode::VersionSkew, message))
+        Ok(())
     }
 
     /// Like [`enqueue`](Self::enqueue), for a part of a blob, which is sealed already. Readers find it only through a
     /// message that names its place.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
         let size = Message::new(body.clone()).size();
-        self.feed
-            .push(v1::OutgoingMessage { headers: Vec::new(), body, part: true, id: None }, size, trace::current())
-            .await
+        self.feed.push(v1::OutgoingMessage { body, part: true, ..Default::default() }, size, trace::current()).await
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.

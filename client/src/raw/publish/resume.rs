@@ -79,9 +79,9 @@ impl<P: Platform> Client<P> {
         self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
     }
 
-    /// The number of messages that the nodes have stored or refused for the producer of a publisher.
-    pub(crate) async fn answered(&self, publisher: &Publisher) -> Result<u64, Error> {
-        let next = self.core.next_number(&publisher.room, publisher.producer_id(), Duration::ZERO).await?;
+    /// The number of messages that the nodes have stored or refused for a producer.
+    pub(crate) async fn answered(&self, room: &v1::Room, producer: ProducerId) -> Result<u64, Error> {
+        let next = self.core.next_number(room, producer, Duration::ZERO).await?;
         Ok(next.saturating_sub(1))
     }
 

@@ -329,7 +329,7 @@ impl Window {
                     verdict = self.reject(&sent, numbers, reject);
                 }
                 Some(Became::Reject(reject)) if uses_number(reject.error_code()) => {
-                    numbers.for_each(|number| self.settle(number, Err(Error::from_reject(reject))));
+                    numbers.for_each(|number| self.settle(number, Err(error_of(reject))));
                 }
                 // An answer that fits no stored room leaves the message without one.
                 Some(Became::Reject(_) | Became::Accepted(_)) | None => {}
@@ -349,7 +349,7 @@ impl Window {
     }
 
     fn reject(&mut self, sent: &Sent, numbers: std::ops::Range<u64>, reject: &Reject) -> Verdict {
-        let error = Error::from_reject(reject);
+        let error = error_of(reject);
         match error.code {
             // Messages that were answered before this request was sent precede it in the log, so the room cannot lack
             // them.
@@ -454,7 +454,13 @@ impl Window {
 
 /// Returns whether the log remembers a refusal with this code under the message's number.
 fn uses_number(code: ErrorCode) -> bool {
-    code.retry() == Retry::Never || code == ErrorCode::EpochStale
+    code.retry() == Retry::Never || matches!(code, ErrorCode::EpochStale | ErrorCode::OutOfRange)
+}
+
+/// The error of a refused message. Only a reply can be out of range.
+fn error_of(reject: &Reject) -> Error {
+    let error = Error::from_reject(reject);
+    if error.code == ErrorCode::OutOfRange { error.into_lost_message() } else { error }
 }
 
 #[cfg(test)]

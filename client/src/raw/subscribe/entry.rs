@@ -88,40 +88,50 @@ impl Run {
 
     fn any(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
         let delivery = Delivery::decode(entry).map_err(malformed)?;
-        let (room_id, subject) = (self.room, self.subject.clone());
-        let (sequence, time_ms) = (Sequence(delivery.sequence), delivery.time_ms);
-        match delivery.entry {
-            Some(delivery::Entry::Message(message)) => {
-                set_user(user, message.user.as_bytes());
-                Ok(Some(Item::Message(Received {
-                    room_id,
-                    subject,
-                    sequence,
-                    ephemeral: self.ephemeral,
-                    time_ms,
-                    user: user.clone(),
-                    device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
-                    producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
-                    number: message.number,
-                    headers: message.headers,
-                    body: message.body,
-                })))
-            }
-            Some(delivery::Entry::Part(_)) => Ok(None),
-            Some(delivery::Entry::Roster(entry)) => {
-                let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
-                Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
-            }
-            None => Err(malformed(format!(
-                "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
-                         newer version of unibus; upgrade this client"
-            ))),
+        item_of(delivery, self.room, self.subject.clone(), self.ephemeral, user)
+    }
+}
+
+/// The item of a decoded entry; `None` for a part of a blob. `user` is the publisher of the previous message.
+pub(crate) fn item_of(
+    delivery: Delivery,
+    room_id: RoomId,
+    subject: Arc<str>,
+    ephemeral: bool,
+    user: &mut Arc<str>,
+) -> Result<Option<Item>, Error> {
+    let (sequence, time_ms) = (Sequence(delivery.sequence), delivery.time_ms);
+    match delivery.entry {
+        Some(delivery::Entry::Message(message)) => {
+            set_user(user, message.user.as_bytes());
+            Ok(Some(Item::Message(Received {
+                room_id,
+                subject,
+                sequence,
+                ephemeral,
+                time_ms,
+                user: user.clone(),
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                number: message.number,
+                headers: message.headers,
+                body: message.body,
+            })))
         }
+        Some(delivery::Entry::Part(_)) => Ok(None),
+        Some(delivery::Entry::Roster(entry)) => {
+            let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
+            Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
+        }
+        None => Err(malformed(format!(
+            "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
+             newer version of unibus; upgrade this client"
+        ))),
     }
 }
 
 /// The error for data that this client does not understand.
-pub(super) fn malformed(error: impl std::fmt::Display) -> Error {
+pub(crate) fn malformed(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::VersionSkew, format!("subscription: {error}"))
 }
 

@@ -37,7 +37,7 @@ use unibus_proto::v1::subscribe_response::Item as Wire;
 use unibus_proto::v1::{SubscribeResponse, start_from};
 use unibus_proto::{progress, v1};
 
-pub(crate) use entry::messages;
+pub(crate) use entry::{item_of, malformed, messages};
 pub use item::{Item, Received, RosterChange};
 
 use crate::transport::core::{CallFuture, Core, Rpc, unary};

@@ -39,6 +39,8 @@ pub(super) struct Track {
     tentative: BTreeSet<RoomId>,
     /// The cluster's history in which the positions were read; `None` until a node has responded.
     pub history: Option<u64>,
+    /// The lowest sequence of each room that was read in a history other than 0. A second restore may change all from there.
+    restored_from: BTreeMap<RoomId, u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
     caught_up: bool,
@@ -55,6 +57,7 @@ impl Track {
             next,
             tentative: BTreeSet::new(),
             history: None,
+            restored_from: BTreeMap::new(),
             subjects: BTreeMap::new(),
             caught_up: false,
             user: Arc::default(),
@@ -67,6 +70,15 @@ impl Track {
         self.next.insert(room, sequence.0.saturating_add(1));
         self.subjects.insert(room, subject.into());
         self.history = Some(history);
+        // A position does not say where its reader began.
+        self.note_read(room, 1);
+    }
+
+    fn note_read(&mut self, room: RoomId, sequence: u64) {
+        if self.history.is_some_and(|history| history != 0) {
+            let lowest = self.restored_from.entry(room).or_insert(sequence);
+            *lowest = sequence.min(*lowest);
+        }
     }
 
     /// Gives a room a tentative start.
@@ -111,6 +123,7 @@ impl Track {
             heartbeat_ms: 0,
             history: self.history,
             entries_max: 0,
+            restored_from: self.restored_from.iter().map(position).collect(),
         }
     }
 
@@ -138,6 +151,7 @@ impl Track {
         }
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            self.restored_from.remove(&room);
             let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
             let message = format!(
                 "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
@@ -187,6 +201,7 @@ impl Track {
                 Ordering::Equal => {
                     let (end, next) = consecutive(&chunk, end_of_first, first + 1)?;
                     self.next.insert(room, next);
+                    self.note_read(room, first);
                     let (subject, chunk) = (subject.clone(), chunk.clone());
                     let run = Run { room, subject, chunk, place: at..end, next: first, ephemeral: false };
                     queue.push_back(Queued::Run(run));
@@ -334,6 +349,20 @@ mod tests {
         assert_eq!(track.take(&mut queue), None);
         assert_eq!(track.positions(&queue), [(behind, Sequence(9)), (ahead, Sequence(4))].into());
         assert_eq!(track.request(&">".parse().expect("a filter"), false).history, Some(100));
+    }
+
+    #[test]
+    fn the_next_node_learns_what_was_read_since_a_restore() {
+        let room = RoomId([1; 16]);
+        let mut track = Track::new(Start::Latest, &BTreeMap::new());
+        for (history, sequence) in [(0, 3), (100, 4), (100, 5)] {
+            track.history = Some(history);
+            let delivery = unibus_proto::v1::Delivery { sequence, ..Default::default() };
+            assert_eq!(track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[delivery]), &mut Queue::new()), Ok(()));
+        }
+
+        let request = track.request(&">".parse().expect("a filter"), false);
+        assert_eq!(request.restored_from, [RoomPosition { room_id: room.to_bytes(), next_sequence: 4 }]);
     }
 
     #[test]

@@ -27,6 +27,10 @@ use crate::step::{CommandReply, Step, done};
 pub const FEATURE_LEVEL: u32 = 13;
 /// The feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
 pub const SKIPPED_JOBS_LEVEL: u32 = 13;
+/// The feature level of ids for batches and schedules, and of the digests, aliases and lookups of ids.
+pub const BATCH_IDS_LEVEL: u32 = 13;
+/// The feature level from which a reply to a message that a restore has lost is refused.
+pub const REPLIES_LEVEL: u32 = 13;
 /// The feature level of keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 /// The feature level of guests, who write to an encrypted room with a publish grant.

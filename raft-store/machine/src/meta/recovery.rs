@@ -11,7 +11,7 @@
 
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
 use unibus_proto::row::{GroupRow, RestoreRow, RoomCut, RoomRow};
-use unibus_proto::v1::{Reject, RestoreNotice};
+use unibus_proto::v1::{Position, Reject, RestoreNotice};
 
 use crate::apply::Machine;
 use crate::fields::invalid;
@@ -109,6 +109,33 @@ pub(crate) fn is_other_history(group: &GroupRow, history: Option<u64>) -> bool {
     group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history(group))
 }
 
+fn is_history_unknown(group: &GroupRow, history: u64) -> bool {
+    // Before level 9, a room reported the number of restores as its history.
+    let is_time = history > group.recoveries;
+    is_time && !group.restores.is_empty() && group.restores.iter().all(|restore| restore.history != history)
+}
+
+fn cut_ms(group: &GroupRow, history: u64) -> Option<u64> {
+    let restores = &group.restores;
+    if let Some(known) = restores.iter().position(|restore| restore.history == history) {
+        return restores.get(known + 1).map(|next| next.at_ms);
+    }
+    // The client's history is the first one, or began with a restore that is not in the backup either.
+    restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
+}
+
+/// The cut of a room whose entries before the sequence `end` have passed [`note_cut`].
+fn cut(group: &GroupRow, room: &RoomRow, end: u64, history: u64) -> Option<u64> {
+    let cut_ms = cut_ms(group, history)?;
+    Some(room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms).map_or(end, |cut| cut.sequence))
+}
+
+/// Returns whether the sequence of a position certainly names the same entry as when it was read. See [`cut`] for `end`.
+pub(crate) fn is_kept(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
+    !is_history_unknown(group, position.history)
+        && cut(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
+}
+
 impl<R: Rows> Machine<R> {
     /// The history that the last restore or recovery began, which is its time in milliseconds since the Unix epoch. It is
     /// 0 before the first, and the same in all groups.
@@ -119,20 +146,19 @@ impl<R: Rows> Machine<R> {
     /// The log time from which on entries differ from those that a client has read in `history`; `None` if that is the
     /// current history (shard).
     pub fn cut_ms(&self, history: u64) -> Option<u64> {
-        let restores = self.group_row().restores;
-        if let Some(known) = restores.iter().position(|restore| restore.history == history) {
-            return restores.get(known + 1).map(|next| next.at_ms);
-        }
-        // The client's history is the first one, or began with a restore that is not in the backup either.
-        restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
+        cut_ms(&self.group_row(), history)
     }
 
     /// The first sequence of a room that may name another entry than in `history`; `None` if that is the current history
     /// (shard).
     pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
-        let cut_ms = self.cut_ms(history)?;
-        let cut = room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms);
-        Some(cut.map_or(room.next_sequence, |cut| cut.sequence))
+        cut(&self.group_row(), room, room.next_sequence, history)
+    }
+
+    /// Returns whether `history` began with a restore that a later one has lost. The group cannot tell which backup that
+    /// restore used, so entries below the [cut](Self::cut) may differ too.
+    pub fn is_history_unknown(&self, history: u64) -> bool {
+        is_history_unknown(&self.group_row(), history)
     }
 
     /// The signed notices of the restores, oldest first (meta).

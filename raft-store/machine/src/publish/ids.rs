@@ -1,21 +1,28 @@
 //! Message ids: a message whose id the room remembers is not stored again, whichever producer sends it.
 //!
+//! The messages of a batch share one id, whose row counts those that are stored. Only the next one is stored, so a
+//! repeated batch completes an interrupted one, and two producers that send it at once store each message once.
+//!
 //! Each id is a row under its hash. Pages list the hashes in the order of their arrival, and ticks forget the oldest
 //! page: after [`MESSAGE_ID_LIFETIME`], or after [`MESSAGE_ID_LIFETIME_MIN`] while the room has too many ids. `apply`
 //! never refuses an id for lack of space, because the refusal would use up its producer's number. Admission slows the
 //! publishers down instead ([`Machine::takes_ids`]).
 
-use unibus_proto::id::{ProducerId, RoomId};
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX};
+use unibus_proto::id::{Handle, ProducerId, RoomId};
+use unibus_proto::limits::{
+    MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX,
+};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{IdPageRow, MessageIdRow, RoomIdsRow};
+use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::MessageId;
+use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
 
 use super::answers::{self, Answers, Known};
 use crate::apply::Machine;
+use crate::fields::{at_most, invalid, require};
 use crate::invariants::{count, each_row, ensure};
 use crate::key::{Key, ordinal, range_of_kind};
+use crate::meta::cluster::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
@@ -30,60 +37,222 @@ const ROOM_IDS_MIN: u64 = 10_000;
 const OVERDRAFT: u64 = 10_000;
 /// Pages that one tick forgets, so that it cannot hold up the group.
 const TICK_PAGES_MAX: usize = 32;
+/// Runs of sequences that the row of a batch lists, which keeps the row below 1 KiB.
+const BATCH_RUNS_MAX: usize = 64;
 
 /// The first half of the SHA-256 of an id and its scope.
 type Hash = [u8; 16];
 
-/// The id of a message that is being decided.
-pub(super) struct Id {
-    room: RoomId,
-    hash: Hash,
-    /// The digest of the message; `None` if it is sealed, and so has other bytes each time.
-    digest: Option<u32>,
-    producer: Option<ProducerId>,
+/// Checks the fields of an id.
+pub fn check_id(id: &MessageId) -> Result<(), Reject> {
+    require((1..=MESSAGE_ID_BYTES_MAX).contains(&id.text.len()) && id.producer_id.len() <= 8, || {
+        invalid(format!(
+            "message id: found {} bytes of text and {} of producer_id, expected 1 to {MESSAGE_ID_BYTES_MAX}, and none or 8",
+            id.text.len(),
+            id.producer_id.len()
+        ))
+    })?;
+    require(id.batch_index < id.batch_size.max(1), || {
+        invalid(format!(
+            "message id: found batch_index {}, expected less than {}",
+            id.batch_index,
+            id.batch_size.max(1)
+        ))
+    })?;
+    require(id.batch_size == 0 || id.alias.is_empty(), || invalid("message id: a batch takes no alias; leave it out"))?;
+    at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
 }
 
-impl Id {
-    pub(super) fn of(room: RoomId, user: &str, id: &MessageId, digest: Option<u32>) -> Self {
-        // No handle is empty or contains a zero byte.
-        let scope = if id.room_wide { "" } else { user };
-        let hash = sha256(&[scope.as_bytes(), &[0], id.text.as_bytes()].concat());
-        let hash = *hash.first_chunk().expect("a hash is longer");
-        Self { room, hash, digest, producer: ProducerId::from_bytes(&id.producer_id).ok() }
+/// The feature level from which all nodes know every field that an id uses.
+pub fn id_level(id: &MessageId) -> u32 {
+    if id.batch_size > 0 || id.digest.is_some() || !id.alias.is_empty() { BATCH_IDS_LEVEL } else { IDS_LEVEL }
+}
+
+/// The id of the message at `index` of a batch in a cluster below [`BATCH_IDS_LEVEL`].
+pub fn line_id(batch: &str, index: u32) -> String {
+    format!("{batch} line {}", u64::from(index) + 1)
+}
+
+/// The things that have ids. Each kind has ids of its own.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Message = 0,
+    Schedule = 1,
+}
+
+/// An id that a user has sent to a room.
+pub(crate) struct Id<'a> {
+    pub(crate) room: RoomId,
+    pub(crate) user: &'a str,
+    pub(crate) kind: Kind,
+    pub(crate) sent: &'a MessageId,
+}
+
+/// The decision about a message with an id.
+pub(super) enum Claim {
+    /// The message is to be stored, and its id is remembered.
+    New,
+    /// The message is not stored again. The sequence is 0 if it is not kept.
+    Duplicate(Sequence),
+    /// The id stands for other plaintext.
+    Reused,
+    /// An earlier message of its batch is not stored.
+    Gap,
+}
+
+impl Id<'_> {
+    fn hash(&self, text: &str) -> Hash {
+        // No handle is empty or contains a control character.
+        let scope = if self.sent.room_wide { "" } else { self.user };
+        let hash = sha256(&[scope.as_bytes(), &[self.kind as u8], text.as_bytes()].concat());
+        *hash.first_chunk().expect("a hash is longer")
     }
 
-    /// The sequence of the message that has this id, or [`Known::Reused`] if that message has other content.
-    pub(super) fn known<R: Rows>(&self, rows: &R) -> Option<Known> {
-        let Some(row) = rows::get::<MessageIdRow>(rows, &Key::MessageId(self.room, self.hash)) else {
-            return self.known_to_producer(rows);
+    /// The hashes of the id and of its alias.
+    fn hashes(&self) -> impl Iterator<Item = Hash> {
+        let MessageId { text, alias, batch_size, .. } = self.sent;
+        let alias = Some(alias).filter(|alias| !alias.is_empty() && *alias != text && *batch_size == 0);
+        std::iter::once(text).chain(alias).map(|text| self.hash(text))
+    }
+
+    /// The row of the id, if the room remembers it.
+    pub(crate) fn find<R: Rows>(&self, rows: &R) -> Option<MessageIdRow> {
+        self.hashes().find_map(|hash| rows::get(rows, &Key::MessageId(self.room, hash)))
+    }
+
+    /// Compares the content with that of the id's first use. `crc` is that of a plaintext message.
+    pub(crate) fn compare(&self, first: &MessageIdRow, crc: Option<u32>) -> ContentMatch {
+        if first.batch.as_ref().map_or(0, |batch| batch.size) != self.sent.batch_size {
+            return ContentMatch::Different;
+        }
+        let digests = first.content.zip(self.sent.digest).filter(|(first, sent)| first.key_tag == sent.key_tag);
+        let crcs = first.digest.zip(crc).filter(|_| self.sent.batch_index == 0);
+        match digests.map(|(first, sent)| first == sent).or(crcs.map(|(first, sent)| first == sent)) {
+            Some(true) => ContentMatch::Same,
+            Some(false) => ContentMatch::Different,
+            None => ContentMatch::Unspecified,
+        }
+    }
+
+    /// Decides a message that would be stored at `next`. `crc` is `None` if the message is sealed, and so has other
+    /// bytes each time.
+    pub(super) fn claim<R: Rows>(&self, step: &mut Step<'_, R>, crc: Option<u32>, next: Sequence) -> Claim {
+        let index = self.sent.batch_index;
+        let row = self.find(step.rows);
+        let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
+        if let Some(row) = &row {
+            let differs = self.compare(row, crc) == ContentMatch::Different;
+            if differs && crc.is_some() {
+                return Claim::Reused;
+            }
+            if differs || index < stored {
+                return Claim::Duplicate(sequence_at(row, index));
+            }
+        }
+        if index > stored {
+            return Claim::Gap;
+        }
+
+        let is_batch = self.sent.batch_size > 0;
+        let earlier =
+            if is_batch { self.known_as_line(step.rows, crc) } else { self.known_to_producer(step.rows, crc) };
+        let (claim, sequence, content) = match earlier {
+            None => (Claim::New, next, self.sent.digest),
+            Some(Known::Stored(sequence)) if is_batch => (Claim::Duplicate(sequence), sequence, None),
+            Some(Known::Stored(sequence)) => return Claim::Duplicate(sequence),
+            Some(_) => return Claim::Reused,
         };
-        let is_same = self.digest.is_none_or(|digest| row.digest.is_none_or(|known| known == digest));
-        Some(if is_same { Known::Stored(Sequence(row.sequence)) } else { Known::Reused })
+
+        let is_new = row.is_none();
+        let mut row =
+            row.unwrap_or(MessageIdRow { sequence: sequence.0, digest: crc, content, ..MessageIdRow::default() });
+        if is_batch {
+            let batch = BatchProgress { size: self.sent.batch_size, ..BatchProgress::default() };
+            advance(row.batch.get_or_insert(batch), sequence);
+        }
+        if is_new {
+            self.remember(step, &row);
+        } else {
+            rows::put(step.rows, &Key::MessageId(self.room, self.hash(&self.sent.text)), &row);
+        }
+        claim
+    }
+
+    /// The producer that stood for this id at a lower feature level, if the room remembers it.
+    fn producer<R: Rows>(&self, rows: &R) -> Option<(ProducerId, ProducerRow)> {
+        let producer = ProducerId::from_bytes(&self.sent.producer_id).ok()?;
+        Some((producer, rows::get(rows, &Key::Producer(self.room, producer))?))
     }
 
     /// The first message of the producer that stood for this id before nodes knew ids.
-    fn known_to_producer<R: Rows>(&self, rows: &R) -> Option<Known> {
-        let producer = self.producer.filter(|producer| rows::exists(rows, &Key::Producer(self.room, *producer)))?;
+    fn known_to_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<Known> {
+        let (producer, _) = self.producer(rows)?;
         let stored = answers::all(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
-        let compared = |digest| Answers::new(self.room, producer).known(rows, stored.first_number, digest);
-        Some(self.digest.map_or(Known::Stored(Sequence(stored.first_sequence)), compared))
+        let compared = |crc| Answers::new(self.room, producer).known(rows, stored.first_number, crc);
+        Some(crc.map_or(Known::Stored(Sequence(stored.first_sequence)), compared))
     }
 
-    /// Remembers that the message is stored at `sequence`.
-    pub(super) fn remember<R: Rows>(&self, step: &mut Step<'_, R>, sequence: Sequence) {
-        let row = MessageIdRow { sequence: sequence.0, digest: self.digest };
-        rows::put(step.rows, &Key::MessageId(self.room, self.hash), &row);
+    /// This message of a batch, if it was stored before nodes knew batches: under a [`line_id`], or by a producer.
+    fn known_as_line<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<Known> {
+        let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
+        if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
+            let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
+            return Some(if differs { Known::Reused } else { Known::Stored(Sequence(row.sequence)) });
+        }
 
-        let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(self.room)).unwrap_or_default();
-        let key = Key::IdPage(self.room, ids.first_page + ids.count / PAGE_IDS as u64);
-        let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
-        let hashes = [&page.hashes[..], &self.hash].concat().into();
-        let now = step.now();
-        rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: now });
-        ids.count += 1;
-        step.group.message_ids += 1;
-        save(step, self.room, ids);
+        let number = u64::from(self.sent.batch_index) + 1;
+        let (producer, _) =
+            self.producer(rows).filter(|(_, row)| row.user == self.user && number <= row.last_number)?;
+        match Answers::new(self.room, producer).known(rows, number, crc?) {
+            Known::Refused(_) => None,
+            Known::Forgotten => Some(Known::Stored(Sequence(0))),
+            known => Some(known),
+        }
     }
+
+    /// Remembers an id that the room does not know.
+    pub(crate) fn remember<R: Rows>(&self, step: &mut Step<'_, R>, row: &MessageIdRow) {
+        for hash in self.hashes() {
+            rows::put(step.rows, &Key::MessageId(self.room, hash), row);
+
+            let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(self.room)).unwrap_or_default();
+            let key = Key::IdPage(self.room, ids.first_page + ids.count / PAGE_IDS as u64);
+            let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
+            let hashes = [&page.hashes[..], &hash].concat().into();
+            let now = step.now();
+            rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: now });
+            ids.count += 1;
+            step.group.message_ids += 1;
+            save(step, self.room, ids);
+        }
+    }
+}
+
+/// Records the sequence of a batch's next message.
+fn advance(batch: &mut BatchProgress, Sequence(sequence): Sequence) {
+    let has_space = batch.runs.len() < BATCH_RUNS_MAX;
+    match batch.runs.last_mut() {
+        Some(run) if run.first_sequence + u64::from(run.count) == sequence => run.count += 1,
+        _ if has_space => batch.runs.push(PartRun { first_sequence: sequence, count: 1 }),
+        _ => {}
+    }
+    batch.stored += 1;
+    batch.last_sequence = sequence;
+}
+
+/// The sequence of the message at `index` under an id; 0 if it is not kept.
+fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
+    let Some(batch) = &row.batch else { return Sequence(row.sequence) };
+    if index >= batch.stored - 1 {
+        return Sequence(batch.last_sequence);
+    }
+    for run in &batch.runs {
+        if index < run.count {
+            return Sequence(run.first_sequence + u64::from(index));
+        }
+        index -= run.count;
+    }
+    Sequence(0)
 }
 
 /// The log time at which the oldest page of a room is to be forgotten.
@@ -145,6 +314,15 @@ fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut RoomIdsRow, p
 }
 
 impl<R: Rows> Machine<R> {
+    /// Looks up the id of a user's message, batch or file (shard).
+    pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
+        let id = Id { room, user: user.as_str(), kind: Kind::Message, sent };
+        let Some(row) = id.find(&self.rows) else { return FoundId::default() };
+        let content = id.compare(&row, None).into();
+        let single = PartRun { first_sequence: row.sequence, count: 1 };
+        FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
+    }
+
     /// Returns whether a room has space for more message ids (shard). It has none while all of its ids are younger than
     /// [`MESSAGE_ID_LIFETIME_MIN`].
     pub fn takes_ids(&self, room: RoomId) -> bool {

@@ -36,11 +36,11 @@ use crate::consumer;
 use crate::e2e::keyring::{KeyUses, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::cluster::KEYRINGS_LEVEL;
+use crate::meta::cluster::{KEYRINGS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
 use crate::mutants;
 use crate::publish::answers::Known;
-use crate::publish::ids::Id;
+use crate::publish::ids::{Claim, Id, Kind};
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
@@ -225,22 +225,20 @@ impl<'a> Publishing<'a> {
         }
         let sealed = match self.check(step, &message) {
             Ok(sealed) => sealed,
-            Err(reject) => {
-                self.producer.refused(step.rows, &reject.code, digest);
-                return Outcome::Reject(reject);
-            }
+            Err(reject) => return self.refuse(step, reject, digest),
         };
-        let comparable = sealed.is_none().then_some(content);
-        let id = message.id.as_ref().map(|id| Id::of(self.ids.room, self.ids.user.as_str(), id, comparable));
-        if let Some(known) = id.as_ref().and_then(|id| id.known(step.rows)) {
-            return self.repeat(step, &known, digest, sealed.as_ref());
+        if let Some(sent) = &message.id {
+            let id = Id { room: self.ids.room, user: self.ids.user.as_str(), kind: Kind::Message, sent };
+            match id.claim(step, sealed.is_none().then_some(content), Sequence(self.room.row.next_sequence)) {
+                Claim::New => {}
+                Claim::Duplicate(sequence) => return self.repeat(step, sequence, digest, sealed.as_ref()),
+                Claim::Reused => return self.refuse(step, id_reused(), digest),
+                Claim::Gap => return self.refuse(step, batch_gap(), digest),
+            }
         }
 
         self.room.arrivals.note(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
-        if let Some(id) = id {
-            id.remember(step, sequence);
-        }
         if let Some(sealed) = sealed.as_ref().filter(|_| step.knows_keyrings()) {
             self.keys.stored(self.ids.room, sealed, sequence);
         }
@@ -249,18 +247,20 @@ impl<'a> Publishing<'a> {
         Outcome::Stored(Stored { first_sequence: sequence.0 })
     }
 
+    /// Refuses the producer's next message, which uses up its number.
+    fn refuse<R: Rows>(&mut self, step: &Step<'_, R>, reject: Reject, digest: u32) -> Outcome {
+        self.producer.refused(step.rows, &reject.code, digest);
+        Outcome::Reject(reject)
+    }
+
     /// Answers a message whose id is known.
     fn repeat<R: Rows>(
         &mut self,
         step: &Step<'_, R>,
-        known: &Known,
+        sequence: Sequence,
         digest: u32,
         sealed: Option<&SealedBody>,
     ) -> Outcome {
-        let Known::Stored(sequence) = *known else {
-            self.producer.refused(step.rows, ErrorCode::IdReused.as_str(), digest);
-            return Outcome::Reject(id_reused());
-        };
         // The next messages of its session rely on the ticket.
         if let Some(sealed) = sealed.filter(|sealed| sealed.keeps_ticket && step.knows_keyrings()) {
             self.keys.stored(self.ids.room, sealed, Sequence(self.room.row.next_sequence - 1));
@@ -275,6 +275,10 @@ impl<'a> Publishing<'a> {
             return Err(reject.clone());
         }
         let room = &self.room.row;
+        if let Some(question) = message.reply_to.as_ref().filter(|_| step.group.feature_level >= REPLIES_LEVEL) {
+            let is_kept = recovery::is_kept(&step.group, room, self.appender.first_sequence(room), question);
+            require(is_kept && question.room_id[..] == self.ids.room.0, || question_lost(message))?;
+        }
         let sealed = admit(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
 
         // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
@@ -395,16 +399,31 @@ fn refused(code: &str, ids: &Ids, message: &OutgoingMessage, body_max: usize) ->
         Ok(ErrorCode::Forbidden) => readers_only_read(ids),
         Ok(ErrorCode::NotEncrypted) => not_encrypted(),
         Ok(ErrorCode::EpochStale) => epoch_stale(),
+        Ok(ErrorCode::OutOfRange) => question_lost(message),
         Ok(ErrorCode::IdReused) => id_reused(),
         Ok(ErrorCode::Invalid) => too_large(message, body_max).unwrap_or_else(before),
         _ => before(),
     }
 }
 
-fn id_reused() -> Reject {
+fn batch_gap() -> Reject {
+    invalid(
+        "the message was not stored, because an earlier message of its batch is missing; send the whole batch again",
+    )
+}
+
+pub(crate) fn id_reused() -> Reject {
     let what = "the message was not stored: its id was already used for a different message; give each message an id of \
                 its own";
     reject(ErrorCode::IdReused, what)
+}
+
+fn question_lost(reply: &OutgoingMessage) -> Reject {
+    let sequence = reply.reply_to.as_ref().map_or(0, |question| question.sequence);
+    let message = format!(
+        "reply to message {sequence}: its position is of another room, or was lost in a restore of the cluster"
+    );
+    reject(ErrorCode::OutOfRange, message)
 }
 
 fn readers_only_read(ids: &Ids) -> Reject {

@@ -103,6 +103,11 @@ impl Appender {
         self.deliveries.is_empty()
     }
 
+    /// The sequence of the first entry that is not passed to a segment yet.
+    pub(crate) fn first_sequence(&self, room: &RoomRow) -> u64 {
+        room.next_sequence - self.deliveries.len() as u64
+    }
+
     /// Passes the entries to the open segment, and cuts it when it is full.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
         let segment = step.group.segment;
@@ -179,7 +184,7 @@ mod tests {
     fn messages() -> impl Strategy<Value = Vec<OutgoingMessage>> {
         let header = ("[a-z]{0,4}", "[a-z]{0,200}").prop_map(|(name, value)| Header { name, value });
         let message = (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>())
-            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, id: None });
+            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, ..Default::default() });
         prop::collection::vec(message, 0..8)
     }
 

@@ -10,6 +10,7 @@ use unibus_proto::v1::{OutgoingMessage, Reject, StateContent, StateKind, StateTe
 
 use crate::fields::{at_most, invalid, require};
 use crate::publish::bad_size;
+use crate::publish::ids::check_id;
 
 /// Checks the fields of a write. Clients and admission call it too, so that a bad one costs no log entry.
 pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
@@ -21,6 +22,16 @@ pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
     }
     let found = request.writer_id.len();
     require(found == 0 || found == 8, || invalid(format!("writer id: found {found} bytes, expected 8 or none")))?;
+    if let Some(id) = &request.id {
+        require(kind == StateKind::Schedule && request.content.is_some() && id.batch_size == 0, || {
+            invalid(format!(
+                "{} {:?}: only the put of one schedule takes an id; leave it out",
+                kind.noun(),
+                request.name
+            ))
+        })?;
+        check_id(id)?;
+    }
 
     let Some(content) = &request.content else { return Ok(()) };
     let no_terms = StateTerms::default();

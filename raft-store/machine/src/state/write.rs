@@ -1,5 +1,6 @@
 //! Deciding a write. The checks come in this order: a repeated request gets its first answer; the user must have access;
-//! the fence and the condition must hold; the content must suit the room; the room must have space.
+//! a known id gets its first answer; the fence and the condition must hold; the content must suit the room; the room must
+//! have space.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
@@ -7,10 +8,11 @@ use unibus_proto::limits::{
     LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
 };
 use unibus_proto::log::{LockRenew, StateWrite};
-use unibus_proto::row::{RoomRow, StateSize};
+use unibus_proto::row::{MessageIdRow, RoomRow, StateSize};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
-    Fence, Reject, RenewLockResponse, StateEntry, StateKind, WriteOutcome, WriteStateRequest, WriteStateResponse,
+    ContentMatch, Fence, Reject, RenewLockResponse, StateEntry, StateKind, WriteOutcome, WriteStateRequest,
+    WriteStateResponse,
 };
 
 use super::writers::{Answer, Writer};
@@ -20,6 +22,8 @@ use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::cluster::STATE_LEVEL;
 use crate::mutants;
+use crate::publish::id_reused;
+use crate::publish::ids::{Id, Kind};
 use crate::room::access::{self, RoomAccess};
 use crate::room::{closing, is_ephemeral};
 use crate::rows::{self, Rows};
@@ -50,7 +54,8 @@ pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Res
     let (room, access) = open_room(step, id, &user)?;
     writer.as_ref().map_or(Ok(()), |writer| writer.admit(&state))?;
 
-    let answer = Write { request, room, access, user, device, agreed_ms: command.agreed_ms }.decide(step, &mut state);
+    let answer =
+        Write { request, room, access, user, device, agreed_ms: command.agreed_ms }.decide_once(step, &mut state);
     if let Some(writer) = writer {
         writer.remember(step, &mut state, answer.clone());
     }
@@ -89,6 +94,33 @@ fn held<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -
 }
 
 impl Write {
+    /// Decides the write, unless the room knows its id.
+    fn decide_once<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
+        let Some(sent) = self.request.id.take() else { return self.decide(step, state) };
+        let user = self.user.clone();
+        let id = Id { room: state.id, user: user.as_str(), kind: Kind::Schedule, sent: &sent };
+        if let Some(first) = id.find(step.rows) {
+            let content = id.compare(&first, None);
+            let is_encrypted = self.room.policy.is_some_and(|policy| policy.encrypt);
+            require(is_encrypted || content != ContentMatch::Different, id_reused)?;
+            return Ok(WriteStateResponse {
+                outcome: WriteOutcome::Done.into(),
+                revision: first.revision,
+                due_ms: first.due_ms,
+                position: position(&step.group),
+                duplicate: Some(content.into()),
+                ..WriteStateResponse::default()
+            });
+        }
+
+        let answer = self.decide(step, state)?;
+        if answer.outcome() == WriteOutcome::Done {
+            let WriteStateResponse { revision, due_ms, .. } = answer;
+            id.remember(step, &MessageIdRow { content: sent.digest, revision, due_ms, ..MessageIdRow::default() });
+        }
+        Ok(answer)
+    }
+
     fn decide<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
         let kind = self.request.kind();
         let old = state.current(step, kind, &self.request.name);

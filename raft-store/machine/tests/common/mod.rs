@@ -144,7 +144,7 @@ impl Person {
 
 pub fn message(body: &str) -> OutgoingMessage {
     let headers = vec![Header { name: "lang".into(), value: "en".into() }];
-    OutgoingMessage { headers, body: Bytes::copy_from_slice(body.as_bytes()), part: false, id: None }
+    OutgoingMessage { headers, body: Bytes::copy_from_slice(body.as_bytes()), ..Default::default() }
 }
 
 pub fn publish(groups: Vec<PublishGroup>) -> Command {

@@ -2,7 +2,7 @@
 
 use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX};
 use unibus_proto::log::PublishGroup;
-use unibus_proto::v1::{MessageId, RoomRole};
+use unibus_proto::v1::{ContentDigest, ContentMatch, MessageId, RoomRole};
 
 use crate::common::{Log, Person, producer_id, publish, room_id, short};
 
@@ -112,4 +112,92 @@ fn a_full_room_takes_no_ids_until_its_oldest_have_had_their_time() {
     let again = group(&log, &alice, ("q", 1), &[("10001", ""), ("1", "")]);
     let answers = crate::common::outcomes(log.apply_unchecked(publish(vec![again])));
     assert_eq!(short(&answers[0]), ["1 duplicate of 10001", "1 stored at 260001"]);
+}
+
+fn batch_id(batch_size: u32, value: u64) -> MessageId {
+    let digest = Some(ContentDigest { key_tag: 1, value });
+    let producer_id = producer_id("named").to_bytes();
+    MessageId { text: "batch".into(), batch_size, digest, producer_id, ..MessageId::default() }
+}
+
+/// Sends some messages of a batch. The body of each is its index.
+fn send_batch(log: &mut Log, producer: (&str, u64), id: &MessageId, indexes: std::ops::Range<u32>) -> Vec<String> {
+    let bodies: Vec<_> = indexes.clone().map(|index| index.to_string()).collect();
+    let messages: Vec<_> = bodies.iter().map(|body| ("", body.as_str())).collect();
+    let mut group = group(log, &Person::new("alice"), producer, &messages);
+    for (message, batch_index) in group.messages.iter_mut().zip(indexes) {
+        message.id = Some(Box::new(MessageId { batch_index, ..id.clone() }));
+    }
+    short(&log.publish(group))
+}
+
+#[test]
+fn two_producers_store_each_message_of_a_batch_once_and_in_order() {
+    let mut log = shard(&Person::new("alice"));
+    let id = batch_id(5, 7);
+    assert_eq!(send_batch(&mut log, ("p", 1), &id, 0..2), ["2 stored at 1"]);
+    assert_eq!(send_batch(&mut log, ("gap", 1), &id, 3..5), ["2 INVALID"]);
+    assert_eq!(send_batch(&mut log, ("other", 1), &batch_id(5, 8), 0..5), ["5 ID_REUSED"]);
+    assert_eq!(send_batch(&mut log, ("longer", 1), &batch_id(6, 7), 0..6), ["6 ID_REUSED"]);
+
+    assert_eq!(send_batch(&mut log, ("q", 1), &id, 0..4), ["2 duplicate of 1", "2 stored at 3"]);
+    assert_eq!(send_batch(&mut log, ("p", 3), &id, 2..5), ["2 duplicate of 3", "1 stored at 5"]);
+    assert_eq!(log.machine.group_row().message_ids, 1);
+}
+
+#[test]
+fn a_scattered_batch_keeps_its_first_sequences_and_its_last() {
+    let alice = Person::new("alice");
+    let mut log = shard(&alice);
+    let id = batch_id(70, 7);
+    for index in 0..70 {
+        let number = u64::from(index) + 1;
+        send_batch(&mut log, ("p", number), &id, index..index + 1);
+        log.publish(alice.group(ROOM, "between", number, &["x"]));
+    }
+    let again = send_batch(&mut log, ("q", 1), &id, 0..70);
+    assert_eq!(again[63..], ["1 duplicate of 127", "5 duplicate of 0", "1 duplicate of 139"]);
+    assert_eq!(send_batch(&mut log, ("q", 1), &id, 0..70), again);
+}
+
+#[test]
+fn a_batch_continues_what_was_stored_before_the_upgrade() {
+    let alice = Person::new("alice");
+    let mut by_producer = shard(&alice);
+    by_producer.publish(alice.group(ROOM, "named", 1, &["0", "1"]));
+    let mut by_lines = shard(&alice);
+    send(&mut by_lines, &alice, "lines", &[("batch line 1", "0"), ("batch line 2", "1")]);
+
+    for mut log in [by_producer, by_lines] {
+        assert_eq!(send_batch(&mut log, ("p", 1), &batch_id(3, 7), 0..3), ["2 duplicate of 1", "1 stored at 3"]);
+        assert_eq!(send_batch(&mut log, ("q", 1), &batch_id(3, 7), 0..3), ["3 duplicate of 1"]);
+    }
+}
+
+#[test]
+fn a_lookup_compares_only_digests_under_the_same_key_and_finds_no_ids_of_others() {
+    let mut log = shard(&Person::new("alice"));
+    send_batch(&mut log, ("p", 1), &batch_id(2, 7), 0..2);
+    let find = |user: &str, key_tag, value| {
+        let id = MessageId { digest: Some(ContentDigest { key_tag, value }), ..batch_id(2, 0) };
+        let found = log.machine.find_id(room_id(ROOM), &user.parse().unwrap(), &id);
+        (found.runs.len(), found.content())
+    };
+    assert_eq!(find("alice", 1, 7), (1, ContentMatch::Same));
+    assert_eq!(find("alice", 1, 8), (1, ContentMatch::Different));
+    assert_eq!(find("alice", 2, 8), (1, ContentMatch::Unspecified));
+    assert_eq!(find("bob", 1, 7), (0, ContentMatch::Unspecified));
+}
+
+#[test]
+fn either_an_id_or_its_alias_makes_a_duplicate() {
+    let alice = Person::new("alice");
+    let mut log = shard(&alice);
+    let mut group = group(&log, &alice, ("p", 1), &[("a", "1"), ("b", "1"), ("a", "1"), ("c", "1")]);
+    for (message, alias) in group.messages.iter_mut().zip(["x", "x", "y", "c"]) {
+        message.id.as_mut().unwrap().alias = alias.into();
+    }
+    assert_eq!(short(&log.publish(group)), ["1 stored at 1", "1 duplicate of 1", "1 duplicate of 1", "1 stored at 2"]);
+    log.pass(DAY_MS);
+    assert_eq!(log.machine.group_row().message_ids, 0);
 }

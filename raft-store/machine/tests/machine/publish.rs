@@ -331,7 +331,7 @@ fn a_delivery_costs_little_more_than_its_body() {
 fn a_message_of_a_bad_size_is_named_with_found_and_limit_and_its_mates_are_stored() {
     let (mut log, alice, ..) = room();
     let header = |name: &str, value: usize| Header { name: name.into(), value: "v".repeat(value) };
-    let with = |headers: Vec<Header>| OutgoingMessage { headers, body: b"b".to_vec().into(), part: false, id: None };
+    let with = |headers: Vec<Header>| OutgoingMessage { headers, body: b"b".to_vec().into(), ..Default::default() };
     let bad = [
         (
             OutgoingMessage { body: vec![0; BODY_BYTES_MAX + 1].into(), ..OutgoingMessage::default() },

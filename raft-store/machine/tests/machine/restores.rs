@@ -1,11 +1,11 @@
 //! Restores: each begins a history, and clients of an earlier history change nothing by their old sequences.
 
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerAck, Recovery, RoomPurge};
+use unibus_proto::log::{ConsumerAck, PublishGroup, Recovery, RoomPurge};
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{ConsumerSettings, Settlement};
+use unibus_proto::v1::{ConsumerSettings, Position, Settlement};
 
-use crate::common::{Log, Person, room_id};
+use crate::common::{Log, Person, room_id, short};
 use crate::consumers::{ROOM, consumer, fetch, put, which};
 
 /// Applies a restore and returns its log time.
@@ -86,4 +86,40 @@ fn an_acknowledgement_from_before_a_restore_settles_nothing() {
 
     log.answer(ack(Some(100)));
     assert_eq!(consumer(&log).unacked, 0);
+}
+
+/// Replies of one producer to the messages at these subjects, histories and sequences.
+fn replies(person: &Person, questions: &[(&str, u64, u64)]) -> PublishGroup {
+    let mut group = person.group(ROOM, "replies", 1, &vec!["answer"; questions.len()]);
+    for (message, &(subject, history, sequence)) in group.messages.iter_mut().zip(questions) {
+        message.reply_to = Some(Box::new(Position { room_id: room_id(subject).to_bytes(), history, sequence }));
+    }
+    group
+}
+
+#[test]
+fn a_reply_is_stored_only_if_its_question_was_kept() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["kept"]));
+    restore(&mut log, 100);
+
+    // The first reply takes the sequence of the lost question.
+    let group = replies(&alice, &[(ROOM, 0, 1), (ROOM, 0, 2), (ROOM, 100, 2), ("other", 100, 1), (ROOM, 50, 1)]);
+    let first = log.publish(group.clone());
+    let retried = log.publish(group);
+
+    assert_eq!(short(&first), ["1 stored at 2", "1 OUT_OF_RANGE", "1 stored at 3", "2 OUT_OF_RANGE"]);
+    assert_eq!((&retried[1], &retried[3]), (&first[1], &first[3]));
+}
+
+#[test]
+fn replies_are_not_checked_while_older_nodes_may_apply_them() {
+    let alice = Person::new("alice");
+    let mut log = Log::shard();
+    log.apply(alice.create(ROOM));
+    restore(&mut log, 100);
+
+    assert_eq!(short(&log.publish(replies(&alice, &[(ROOM, 0, 1)]))), ["1 stored at 1"]);
 }

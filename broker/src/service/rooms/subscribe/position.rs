@@ -13,8 +13,8 @@ use crate::service::rooms::messages::check_position;
 use crate::service::{Failure, Outcome, Service};
 
 /// The positions given in a request.
-pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
-    let found = request.resume.len();
+pub(super) fn by_room(positions: &[RoomPosition]) -> Outcome<BTreeMap<RoomId, u64>> {
+    let found = positions.len();
     if found > ROOMS_MAX {
         return Err(Failure::invalid(format!(
             "resume: found {found} positions, but a subscription can resume at most {ROOMS_MAX} rooms, with one \
@@ -22,7 +22,7 @@ pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u6
         )));
     }
     let position = |position: &RoomPosition| Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence));
-    request.resume.iter().map(position).collect()
+    positions.iter().map(position).collect()
 }
 
 impl<E: Env> Service<E> {
@@ -31,14 +31,14 @@ impl<E: Env> Service<E> {
     pub(super) async fn move_to_cuts(
         &self,
         user: &Handle,
-        read_in: Option<u64>,
+        request: &SubscribeRequest,
         resume: &mut BTreeMap<RoomId, u64>,
     ) -> Outcome<Option<Restore>> {
         let history = self.history_of(GroupId::META)?;
-        if history == read_in.unwrap_or(0) {
+        if history == request.history.unwrap_or(0) {
             return Ok(None);
         }
-        let Some(read_in) = read_in else { return Ok(Some(Restore { history, ..Restore::default() })) };
+        let Some(read_in) = request.history else { return Ok(Some(Restore { history, ..Restore::default() })) };
 
         // A node that has joined since the restore may not have applied it yet.
         self.shards().barriers(self.shards().ids()).await?;
@@ -46,12 +46,14 @@ impl<E: Env> Service<E> {
         if restore.history == read_in {
             return Ok(None);
         }
+        let restored_from = by_room(&request.restored_from)?;
         for (room, next) in std::mem::take(resume) {
             let Some(access) = self.readable_here(user, &Wanted::Id(room)) else {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
-            let cut = self.cut(&access, read_in)?.filter(|cut| *cut < next);
+            let restored_from = restored_from.get(&room).copied().unwrap_or(next);
+            let cut = self.cut_for_reader(&access, read_in, restored_from)?.filter(|cut| *cut < next);
             restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
             resume.insert(room, cut.unwrap_or(next));
         }

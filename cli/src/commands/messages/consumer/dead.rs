@@ -11,7 +11,7 @@ use unibus_proto::v1::DeadMessage;
 use unibus_proto::v1::explain_delivery_response::State;
 
 use super::mover::Mover;
-use super::{find, line, own_sequences, owner_flag, subjects_with};
+use super::{find, line, own_sequences, owner_flag, resolve, subjects_with};
 use crate::args::DeadCommand;
 use crate::commands::messages::sink::{Form, Sink};
 use crate::exit::{Failure, Result};
@@ -23,9 +23,14 @@ use crate::time::rfc3339;
 pub async fn run(client: &Client, command: &DeadCommand, out: Output) -> Result<()> {
     match command {
         DeadCommand::List { rooms, name } => list(client, rooms, name, out).await,
-        DeadCommand::Show { subject, name, sequence } => show(client, subject, name, *sequence, out).await,
-        DeadCommand::Retry { rooms, name, sequences } => retry(client, rooms, name, sequences, out).await,
+        DeadCommand::Show { subject, name, sequence } => {
+            show(client, subject, name, client.resolve(subject, *sequence).await?.0, out).await
+        }
+        DeadCommand::Retry { rooms, name, sequences } => {
+            retry(client, rooms, name, &resolve(client, rooms, sequences).await?, out).await
+        }
         DeadCommand::Move { rooms, name, sequences, to } => {
+            let sequences = &resolve(client, rooms, sequences).await?;
             let chosen = chosen_rooms(client, rooms, name, sequences).await?;
             let mut mover = Mover::open(client, (rooms, &chosen), to).await?;
             for subject in chosen.iter().filter(|subject| *subject != to) {
@@ -36,7 +41,9 @@ pub async fn run(client: &Client, command: &DeadCommand, out: Output) -> Result<
             }
             Ok(())
         }
-        DeadCommand::Drop { rooms, name, sequences, .. } => give_up(client, rooms, name, sequences, out).await,
+        DeadCommand::Drop { rooms, name, sequences, .. } => {
+            give_up(client, rooms, name, &resolve(client, rooms, sequences).await?, out).await
+        }
     }
 }
 

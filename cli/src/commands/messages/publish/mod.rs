@@ -14,9 +14,9 @@ use tokio::io::BufReader;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::e2e::AckFuture;
-use unibus_client::{Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
+use unibus_client::{Ack, Comparison, Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
 use unibus_proto::code::{ErrorCode, Outcome};
-use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 
 use crate::again::Again;
 use crate::args::{Global, IdScope, PubArgs};
@@ -109,7 +109,7 @@ fn of_run(publisher: PublisherBuilder<TokioPlatform>, args: &PubArgs) -> Publish
 
 /// Messages in flight, and the task that collects their answers in order.
 struct Flow {
-    publisher: RoomPublisher,
+    publisher: Arc<RoomPublisher>,
     headers: Vec<(String, String)>,
     ids: Option<Ids>,
     repeat: Repeat,
@@ -125,18 +125,17 @@ struct Flow {
 struct Ids {
     text: String,
     is_numbered: bool,
-    is_room_wide: bool,
+    scope: Option<IdScope>,
 }
 
 impl Ids {
     fn of(args: &PubArgs) -> Option<Self> {
-        let is_room_wide = args.id_scope == Some(IdScope::Room);
-        Some(Self { text: args.id.clone()?, is_numbered: args.lines, is_room_wide })
+        Some(Self { text: args.id.clone()?, is_numbered: args.lines, scope: args.id_scope })
     }
 
     fn of_line(&self, line: u64) -> MessageId {
-        let id = MessageId::new(if self.is_numbered { format!("{}/{line}", self.text) } else { self.text.clone() });
-        if self.is_room_wide { id.room_wide() } else { id }
+        let text = if self.is_numbered { format!("{}/{line}", self.text) } else { self.text.clone() };
+        IdScope::id(self.scope, &text)
     }
 }
 
@@ -146,6 +145,8 @@ struct Sent {
     bytes: u64,
     at: Instant,
     receipt: AckFuture,
+    /// The message, if it has an id in an encrypted room, where a duplicate may have other content.
+    comparable: Option<(MessageId, Message)>,
     /// Dropped once the answer is counted.
     counted: Option<oneshot::Sender<()>>,
 }
@@ -173,14 +174,15 @@ impl Flow {
         let is_repeated = args.producer.is_some() || args.resume.is_some() || args.id.is_some();
         let tally = Tally { is_repeated, known, ..Tally::default() };
         let tally = Arc::new(Mutex::new(tally));
+        let publisher = Arc::new(publisher);
         Self {
-            publisher,
+            publisher: publisher.clone(),
             headers: args.header.clone(),
             ids: Ids::of(args),
             repeat,
             pace: args.rate.map(Pace::new),
             receipts,
-            collector: tokio::spawn(collect(receiver, tally.clone(), bar)),
+            collector: tokio::spawn(collect(receiver, publisher, tally.clone(), bar)),
             tally,
             started: Instant::now(),
             out,
@@ -309,9 +311,14 @@ impl Flow {
         let (sizes, at): (Vec<u64>, _) = (bodies.iter().map(|body| body.len() as u64).collect(), Instant::now());
         let messages = bodies.into_iter().map(|body| self.message(body));
         lock(&self.tally).unanswered += sizes.len() as u64;
+        let mut comparable = Vec::new().into_iter();
         let submitted = match &self.ids {
             Some(ids) => {
-                self.publisher.submit_with_ids((first..).map(|line| ids.of_line(line)).zip(messages).collect()).await
+                let messages: Vec<_> = (first..).map(|line| ids.of_line(line)).zip(messages).collect();
+                if self.publisher.likes_many() {
+                    comparable = messages.clone().into_iter();
+                }
+                self.publisher.submit_with_ids(messages).await
             }
             None => self.publisher.submit(messages.collect()).await,
         };
@@ -332,7 +339,12 @@ impl Flow {
         };
         for ((line, bytes), receipt) in (first..).zip(sizes).zip(receipts) {
             let (counted, verdict) = self.repeat.ends_with_next().then(oneshot::channel).unzip();
-            if self.receipts.send(Sent { line, bytes, at, receipt, counted }).await.is_err() {
+            if self
+                .receipts
+                .send(Sent { line, bytes, at, receipt, comparable: comparable.next(), counted })
+                .await
+                .is_err()
+            {
                 // The publisher has failed, and this message with it.
                 return Some(Ended::Refused);
             }
@@ -344,7 +356,7 @@ impl Flow {
     }
 
     /// Waits for the answers to all sent messages, or for Ctrl-C.
-    async fn finish(self, ended: Ended) -> (Report, RoomPublisher) {
+    async fn finish(self, ended: Ended) -> (Report, Arc<RoomPublisher>) {
         let Self { publisher, receipts, mut collector, tally, started, repeat, .. } = self;
         drop(receipts);
         let (failure, ended) = tokio::select! {
@@ -373,22 +385,55 @@ fn bad_line(error: LineError) -> Ended {
     }
 }
 
+/// Duplicates that wait to be compared together.
+#[derive(Default)]
+struct Duplicates {
+    lines: Vec<u64>,
+    sent: Vec<(MessageId, Vec<Message>, Ack)>,
+}
+
+impl Duplicates {
+    /// Counts those that differ from the first message under their id. If the comparison fails, none was compared.
+    async fn compare(self, publisher: &RoomPublisher, tally: &Mutex<Tally>) {
+        if self.lines.is_empty() {
+            return;
+        }
+        let mut compared = publisher.compare(&self.sent).await.unwrap_or_default().into_iter();
+        let mut tally = lock(tally);
+        for line in self.lines {
+            match compared.next() {
+                Some(Comparison::Same) => {}
+                Some(Comparison::Different) => tally.different.add(line),
+                _ => tally.not_compared.add(line),
+            }
+        }
+    }
+}
+
 /// Collects the answers in order. After the first failure no more messages are accepted, but those in flight are
 /// still answered.
 async fn collect(
     mut receipts: mpsc::Receiver<Sent>,
+    publisher: Arc<RoomPublisher>,
     tally: Arc<Mutex<Tally>>,
     mut bar: Option<Bar>,
 ) -> Option<Failure> {
     let (mut heard, mut failure) = (None, None);
-    while let Some(Sent { line, bytes, at, receipt, counted }) = receipts.recv().await {
+    let mut duplicates = Duplicates::default();
+    while let Some(Sent { line, bytes, at, receipt, comparable, counted }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();
         lock(&tally).unanswered -= 1;
         // The time without an acknowledgement counts only while a message waits for one: a slow input is no outage.
         lock(&tally).note_gap(now - heard.replace(now).map_or(at, |heard: Instant| heard.max(at)));
         match answer {
-            Ok(ack) => lock(&tally).add(&ack, bytes),
+            Ok(ack) => {
+                lock(&tally).add(&ack, bytes);
+                if let Some((id, message)) = comparable.filter(|_| ack.duplicate) {
+                    duplicates.lines.push(line);
+                    duplicates.sent.push((id, vec![message], ack));
+                }
+            }
             Err(error) => {
                 lock(&tally).fates.failed(line, error.code, error.outcome);
                 receipts.close();
@@ -396,6 +441,9 @@ async fn collect(
             }
         }
         drop(counted);
+        if receipts.is_empty() || duplicates.lines.len() == BATCH_MESSAGES_MAX {
+            std::mem::take(&mut duplicates).compare(&publisher, &tally).await;
+        }
         if let Some(bar) = &mut bar {
             bar.show(&lock(&tally));
         }

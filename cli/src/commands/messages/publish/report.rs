@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use unibus_client::{Ack, ResumePoint};
+use unibus_client::{Ack, Comparison, ResumePoint};
 use unibus_proto::code::ErrorCode;
 
 use super::fates::{Fates, source};
@@ -35,6 +35,34 @@ pub(super) struct Tally {
     pub left_out: Vec<u64>,
     /// The state of failed messages.
     pub fates: Fates,
+    /// Duplicates that differ from the first message under their id.
+    pub different: LineCount,
+    /// Duplicates that could not be compared with that message.
+    pub not_compared: LineCount,
+}
+
+/// A number of lines, and the first of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LineCount {
+    first: Option<u64>,
+    count: u64,
+}
+
+impl LineCount {
+    pub fn add(&mut self, line: u64) {
+        self.first.get_or_insert(line);
+        self.count += 1;
+    }
+
+    fn warn(self, content: Comparison, args: &PubArgs, out: Output) {
+        let Some(first) = self.first else { return };
+        let what = match self.count - 1 {
+            _ if !args.lines => "the message".into(),
+            0 => format!("line {first}"),
+            more => format!("line {first} (like {} more)", thousands(more)),
+        };
+        out.warn_of_duplicate(&what, content);
+    }
 }
 
 impl Tally {
@@ -166,6 +194,8 @@ impl Report {
                     "last_sequence": tally.first.map(|_| tally.last),
                     "stored": tally.stored,
                     "known": tally.known,
+                    "different": tally.different.count,
+                    "not_compared": tally.not_compared.count,
                     "in_doubt": self.in_doubt(),
                     "bytes": tally.bytes,
                     "voters": tally.voters,
@@ -182,6 +212,8 @@ impl Report {
         if tally.total() > 0 || self.in_doubt() == 0 {
             out.talk(tally.words());
         }
+        tally.different.warn(Comparison::Different, args, out);
+        tally.not_compared.warn(Comparison::Unknown, args, out);
         if let in_doubt @ 1.. = self.in_doubt() {
             out.talk(format!(
                 "not acknowledged before the interruption, but perhaps stored: {}",

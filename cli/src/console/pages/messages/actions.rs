@@ -43,6 +43,7 @@ const UPLOAD: Action = Action {
         SUBJECT,
         Field::file("file", "File"),
         Field::file_name("name", "Name").help("By default, the file keeps its own name."),
+        Field::option("id", "Id").advanced().example("report-may").help("The room stores only one file with this id."),
     ],
     ..Action::DEFAULT
 };

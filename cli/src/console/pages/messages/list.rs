@@ -86,9 +86,12 @@ async fn start(page: &Page, room: &OpenRoom) -> Result<Option<Start>> {
     let invalid = |why| Failure::usage(format!("{STEP}: {why}")).remedy("go back and correct it");
     Ok(match page.query("from").map(place::any).transpose().map_err(invalid)? {
         None | Some(Place::Latest) => None,
-        Some(Place::Sequence(sequence)) if sequence > room.info.head => None,
-        Some(Place::Sequence(sequence)) if sequence > room.info.floor => Some(Start::Sequence(Sequence(sequence))),
-        Some(Place::Earliest | Place::Sequence(_)) => Some(Start::Earliest),
+        Some(Place::Earliest) => Some(Start::Earliest),
+        Some(Place::Message(message)) => match page.client().resolve(&room.subject, message).await.during(STEP)? {
+            Sequence(sequence) if sequence > room.info.head => None,
+            Sequence(sequence) if sequence <= room.info.floor => Some(Start::Earliest),
+            sequence => Some(Start::Sequence(sequence)),
+        },
         Some(Place::Time(moment)) => {
             let now_ms = page.client().node_time_ms().await.during(STEP)?;
             Some(Start::TimeMs(moment.resolve(now_ms, Twice::First).map_err(invalid)?.0))

@@ -48,7 +48,7 @@ pub async fn page(page: Page) -> Result<View> {
     };
     let list = format!("rooms/{subject}/messages");
     let actions = html! {
-        a.button href=(link(&list, &[("before", &place.sequence.saturating_add(1).to_string())])) { "Show in the list" }
+        a.button href=(link(&list, &[("before", &place.sequence.sequence().0.saturating_add(1).to_string())])) { "Show in the list" }
         @if !page.console.hides_bodies {
             a.button href=(link(&format!("rooms/{subject}/conversation"), &[("reply", &sequence)])) { "Reply" }
             @if refusal.is_none() { a.button href={ (row::path(message)) "/download" } { "Download" } }

@@ -1,0 +1,198 @@
+//! Pages: the messages and roster events on one side of a start. Retention may move the floor during a scan.
+
+use prost::Message as _;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::{PAGE_BYTES_MAX, PAGE_MAX};
+use unibus_proto::v1::delivery::Entry;
+use unibus_proto::v1::page_request::Start;
+use unibus_proto::v1::start_from::From;
+use unibus_proto::v1::{Delivery, FetchRangeResponse, PageExtent, PageRequest, Position, StartFrom};
+use unibus_raft_store::env::Env;
+
+use super::access::{Access, Wanted};
+use super::messages::decode;
+use crate::service::{Caller, Failure, Outcome, Service};
+
+/// Entries and bytes after which a scan ends, so that a call answers soon even if it meets a large file.
+const SCAN_ENTRIES_MAX: u64 = 32_768;
+const SCAN_BYTES_MAX: usize = 16 << 20;
+/// Scans of one call that retention may overtake before they have found a message.
+const ATTEMPTS_MAX: usize = 16;
+
+/// A page while it is read.
+struct Scan<'a> {
+    request: &'a PageRequest,
+    start: u64,
+    /// The scan has covered the sequences between `start` and this one.
+    reached: u64,
+    /// The floor, or the head + 1.
+    end: u64,
+    /// In the order of the scan.
+    deliveries: Vec<Delivery>,
+    messages: u64,
+    bytes: usize,
+    scanned_bytes: usize,
+    /// Maximum number of entries in one read. It shrinks when entries are large.
+    window_max: u64,
+}
+
+impl<'a> Scan<'a> {
+    fn new(request: &'a PageRequest, start: u64, end: u64) -> Self {
+        Self {
+            request,
+            start,
+            reached: start,
+            end,
+            deliveries: Vec::new(),
+            messages: 0,
+            bytes: 0,
+            scanned_bytes: 0,
+            window_max: PAGE_MAX.into(),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages >= self.request.messages_max || self.bytes >= PAGE_BYTES_MAX
+    }
+
+    /// The first sequence and the number of the entries to read next; `None` if the page is complete.
+    fn window(&self) -> Option<(u64, u64)> {
+        let scanned = self.reached.abs_diff(self.start);
+        let is_spent = scanned >= SCAN_ENTRIES_MAX || self.scanned_bytes >= SCAN_BYTES_MAX;
+        if self.reached == self.end || self.is_full() || is_spent {
+            return None;
+        }
+        // Windows double while they hold no messages.
+        let wanted = (self.request.messages_max - self.messages).max(scanned - self.messages);
+        let count = wanted.min(self.window_max).min(self.reached.abs_diff(self.end));
+        Some((if self.request.backward { self.reached - count } else { self.reached }, count))
+    }
+
+    /// Takes the entries that were read from the beginning of a window of `count`.
+    fn take(&mut self, mut entries: Vec<Delivery>, count: u64) {
+        if self.request.backward {
+            // Timelines are read forwards, so a short read lacks the entries that are needed first.
+            if (entries.len() as u64) < count {
+                self.window_max = (entries.len() as u64).min(count / 2);
+                return;
+            }
+            entries.reverse();
+        }
+
+        let scanned_before = self.scanned_bytes;
+        for entry in entries {
+            if self.is_full() {
+                break;
+            }
+            let size = entry.encoded_len();
+            self.reached = entry.sequence + u64::from(!self.request.backward);
+            self.scanned_bytes += size;
+            self.messages += u64::from(matches!(entry.entry, Some(Entry::Message(_))));
+            if !self.request.count_only && !matches!(entry.entry, Some(Entry::Part(_))) {
+                self.bytes += size;
+                self.deliveries.push(entry);
+            }
+        }
+        if self.scanned_bytes - scanned_before < PAGE_BYTES_MAX / 2 {
+            self.window_max = (2 * self.window_max).min(PAGE_MAX.into());
+        }
+    }
+}
+
+impl<E: Env> Service<E> {
+    /// Reads a page, linearizable.
+    pub(super) async fn fetch_page(
+        &self,
+        caller: &Caller,
+        wanted: &Wanted,
+        request: &PageRequest,
+    ) -> Outcome<FetchRangeResponse> {
+        let (user, _) = caller.user()?;
+        let mut access = self.readable_now(caller, wanted).await?;
+        let from = match &request.start {
+            Some(Start::Position(position)) => From::Sequence(self.checked_sequence(&access, position)?),
+            Some(Start::From(StartFrom { from: Some(from) })) => *from,
+            _ => return Err(Failure::invalid("page.start: not set, expected `from` or `position`")),
+        };
+
+        let by_id = Wanted::Id(access.room);
+        for _ in 0..ATTEMPTS_MAX {
+            let mut scan = self.begin_scan(&access, request, from).await?;
+            let scanned = self.run_scan(&access, &mut scan).await;
+            // The entries may lie behind a removal that this node has applied since.
+            access = self.readable_here(user, &by_id).ok_or_else(|| self.gone(user, &by_id))?;
+            match scanned {
+                Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
+                Err(_) if scan.messages == 0 => {}
+                // A page that retention has overtaken ends there, so it never hides a gap.
+                _ => return Ok(self.page_of(&access, scan)),
+            }
+        }
+        let message = format!("read {}: retention deletes entries faster than this node reads them; retry", access.row.subject);
+        Err(Failure::new(ErrorCode::Overloaded, message))
+    }
+
+    /// The sequence of a position, if all entries before it are those that the reader knows.
+    fn checked_sequence(&self, access: &Access, position: &Position) -> Outcome<u64> {
+        let subject = &access.row.subject;
+        if position.room_id[..] != access.room.0 {
+            let message = format!(
+                "room {subject}: the position is of another room, which may have been removed or lost in a restore; to \
+                 read this room, start at its earliest message"
+            );
+            return Err(Failure::new(ErrorCode::RoomClosed, message));
+        }
+        let Some(cut) = self.cut_for_reader(access, position.history, 0)?.filter(|cut| *cut < position.sequence) else {
+            return Ok(position.sequence);
+        };
+        let message = format!(
+            "room {subject}: the cluster was restored since the position was read, and the sequences from {cut} on may \
+             name other entries; read on from sequence {cut}"
+        );
+        Err(Failure::new(ErrorCode::OutOfRange, message).fact("expected", cut))
+    }
+
+    async fn begin_scan<'a>(&self, access: &Access, request: &'a PageRequest, from: From) -> Outcome<Scan<'a>> {
+        let row = &access.row;
+        let start = match from {
+            From::Sequence(sequence) if sequence < row.floor && (request.backward || request.skip_deleted) => sequence,
+            from => self.start_position(access, from).await?,
+        };
+        Ok(match request.backward {
+            true => Scan::new(request, start, row.floor.min(start)),
+            false => Scan::new(request, start.max(row.floor), row.next_sequence),
+        })
+    }
+
+    async fn run_scan(&self, access: &Access, scan: &mut Scan<'_>) -> Outcome<()> {
+        while let Some((from, count)) = scan.window() {
+            let stored = self.read_timeline(access.shard, access.room, from, PAGE_BYTES_MAX, count as usize).await?;
+            if stored.is_empty() {
+                let message = format!("read {}: this node does not have entry {from} yet; retry", access.row.subject);
+                return Err(Failure::new(ErrorCode::Overloaded, message));
+            }
+            scan.take(decode(&stored)?, count);
+        }
+        Ok(())
+    }
+
+    fn page_of(&self, access: &Access, scan: Scan<'_>) -> FetchRangeResponse {
+        let Scan { request, start, reached, end, mut deliveries, messages, .. } = scan;
+        if request.backward {
+            deliveries.reverse();
+        }
+        self.counters().delivered(deliveries.len());
+
+        let room = self.describe(access);
+        let floor = room.floor;
+        let head = room.head;
+        let page = PageExtent {
+            room: Some(room),
+            first_sequence: start.min(reached),
+            next_sequence: start.max(reached),
+            messages,
+            at_end: reached == end,
+        };
+        FetchRangeResponse { deliveries, floor, head, page: Some(page) }
+    }
+}

@@ -1,0 +1,73 @@
+//! Digests by which nodes compare content under one id without being able to read it.
+
+use ring::{digest, hmac};
+use unibus_proto::id::RoomId;
+use unibus_proto::message_signature;
+use unibus_proto::v1::ContentDigest;
+
+use super::keyring::derive;
+use crate::headers::UNVERIFIED;
+use crate::raw::publish::Outgoing;
+use crate::transport::platform::Platform;
+use crate::{Client, Message, MessageId};
+
+/// The SHA-256 of some content. In an encrypted room it never leaves the device.
+pub(crate) type ContentHash = [u8; 32];
+
+/// Hashes messages as they are sent, apart from the headers that signing and reading add.
+pub(crate) fn hash_of(messages: &[Message]) -> ContentHash {
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut add = |part: &[u8]| {
+        hash.update(&(part.len() as u64).to_be_bytes());
+        hash.update(part);
+    };
+    for message in messages {
+        let Message { headers, body } = &Outgoing::from(message.clone()).message;
+        for header in headers.iter().filter(|header| ![message_signature::HEADER, UNVERIFIED].contains(&&*header.name))
+        {
+            add(header.name.as_bytes());
+            add(header.value.as_bytes());
+        }
+        // No header has an empty name.
+        add(&[]);
+        add(body);
+    }
+    hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// Computes the digests for one room.
+pub(crate) enum Digester {
+    /// For a plaintext room: all publishers compute the same digest.
+    Public,
+    /// For an encrypted room: only this device can compute the digest, so nodes cannot test guesses.
+    Secret(hmac::Key),
+    /// For a forward-secret room, where somebody who steals the device's key later must not test guesses either.
+    Disabled,
+}
+
+impl Digester {
+    /// The digester of a client's device for an encrypted room.
+    pub fn secret<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
+        let key =
+            derive(client.identity().device_key.as_bytes(), &[b"content-digest", &client.cluster_id().0, &room.0]);
+        Self::Secret(hmac::Key::new(hmac::HMAC_SHA256, &key[..]))
+    }
+
+    /// Adds the digest of some content to its id.
+    pub fn attach(&self, mut id: MessageId, content: &ContentHash) -> MessageId {
+        let truncated = |hash: &[u8]| u64::from_be_bytes(*hash.first_chunk().expect("a hash is longer"));
+        id.0.digest = match self {
+            Self::Public => Some(ContentDigest { key_tag: 0, value: truncated(content) }),
+            Self::Secret(key) => {
+                // Both cover the id, so that nodes cannot tell that two ids have equal content.
+                let mac = |label: &[u8], content: &[u8]| {
+                    let input = [label, content, &[id.0.room_wide.into()], id.0.text.as_bytes()].concat();
+                    truncated(hmac::sign(key, &input).as_ref())
+                };
+                Some(ContentDigest { key_tag: mac(b"tag", &[]), value: mac(b"value", content) })
+            }
+            Self::Disabled => None,
+        };
+        id
+    }
+}
