@@ -244,6 +244,10 @@ impl From<Error> for Failure {
         if let Some(failure) = key_store::failure(&error) {
             return failure;
         }
+        if error.has(Reason::MessageLost) {
+            let remedy = error.remedy().map(str::to_owned);
+            return Self { retry: "never", remedy, ..Self::of_code(error.code, error.message) };
+        }
         // The usual remedies speak of profiles.
         let from_environment = LOADED.get().filter(|loaded| loaded.chosen.is_none());
         let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));

@@ -42,6 +42,7 @@ fn a_lost_position_skips_nothing_and_gets_no_reply() {
         for position in [&first_lost, &lost] {
             let said = dev.fails(&format!("unibusctl {command}{position}"), &[1]);
             assert!(said.contains("OUT_OF_RANGE") && said.contains("restore"), "{command}: {said}");
+            assert_eq!(said.contains("drop the answer"), command.starts_with("pub"), "{said}");
         }
     }
 

@@ -128,7 +128,8 @@ impl<E: Env> Service<E> {
                 _ => return Ok(self.page_of(&access, scan)),
             }
         }
-        let message = format!("read {}: retention deletes entries faster than this node reads them; retry", access.row.subject);
+        let message =
+            format!("read {}: retention deletes entries faster than this node reads them; retry", access.row.subject);
         Err(Failure::new(ErrorCode::Overloaded, message))
     }
 

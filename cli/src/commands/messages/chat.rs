@@ -243,6 +243,9 @@ impl Writer<'_> {
                 Some(thread) => Message::new(text.to_owned()).header(headers::THREAD, thread),
                 None => Message::new(text.to_owned()),
             },
+            Typed::Reply(MessageRef::Position(position), text) => {
+                Message::new(text.to_owned()).replying_at(&self.message(position.into()).await?, position)
+            }
             Typed::Reply(number, text) => Message::new(text.to_owned()).replying_to(&self.message(number).await?),
             Typed::React(number, text) => Message::new(text.to_owned()).reacting_to(&self.message(number).await?),
         };

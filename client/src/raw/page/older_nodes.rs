@@ -20,13 +20,17 @@ impl<P: Platform> Client<P> {
             self.check_position(&room, position.previous()).await?;
         }
         let boundary = match query.start.unchecked() {
+            Start::Sequence(sequence) if matches!(query.start, PageStart::FromKept(_)) => {
+                sequence.max(Sequence(room.floor))
+            }
             Start::Sequence(sequence) => sequence,
             Start::Earliest => Sequence(room.floor),
             Start::Latest | Start::TimeMs(_) => Sequence(room.head + 1),
         };
         let is_backward = query.start.is_backward();
         let at_end = room.policy.is_none_or(|policy| !policy.persist) || (is_backward && boundary.0 <= room.floor);
-        if at_end || query.count == 0 {
+        // A start outside the room is left to the node, which refuses it.
+        if at_end || (query.count == 0 && (room.floor..=room.head + 1).contains(&boundary.0)) {
             return Ok(StoredPage { at_end, ..StoredPage::empty(room, boundary)? });
         }
 
@@ -61,7 +65,7 @@ impl<P: Platform> Client<P> {
         if is_backward {
             page.first.sequence = if let Start::Sequence(first) = start { first } else { Sequence(room.floor) };
             page.at_end = start == Start::Earliest;
-            demand = boundary.0 - page.first.sequence.0 + 1;
+            demand = (boundary.0 - page.first.sequence.0).saturating_add(1);
         }
 
         let filter = room.subject.parse().map_err(malformed)?;

@@ -183,8 +183,10 @@ mod tests {
 
     fn messages() -> impl Strategy<Value = Vec<OutgoingMessage>> {
         let header = ("[a-z]{0,4}", "[a-z]{0,200}").prop_map(|(name, value)| Header { name, value });
-        let message = (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>())
-            .prop_map(|(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, ..Default::default() });
+        let message =
+            (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>()).prop_map(
+                |(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, ..Default::default() },
+            );
         prop::collection::vec(message, 0..8)
     }
 
