@@ -608,7 +608,10 @@ type SealedBody struct {
 	InMemory bool `protobuf:"varint,8,opt,name=in_memory,json=inMemory,proto3" json:"in_memory,omitempty"`
 	// For a session whose key travels in letters: the history in which it began, from ReadRosterResponse.history. Another
 	// one than the cluster's is refused (EPOCH_STALE), because a restore may have lost the letters.
-	History       *uint64 `protobuf:"fixed64,9,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	History *uint64 `protobuf:"fixed64,9,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	// For a session whose key travels in letters: the height of the roster whose members were sent the key. From feature
+	// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
+	RosterHeight  *uint64 `protobuf:"varint,10,opt,name=roster_height,json=rosterHeight,proto3,oneof" json:"roster_height,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -702,6 +705,13 @@ func (x *SealedBody) GetInMemory() bool {
 func (x *SealedBody) GetHistory() uint64 {
 	if x != nil && x.History != nil {
 		return *x.History
+	}
+	return 0
+}
+
+func (x *SealedBody) GetRosterHeight() uint64 {
+	if x != nil && x.RosterHeight != nil {
+		return *x.RosterHeight
 	}
 	return 0
 }
@@ -2899,7 +2909,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04hash\x18\x06 \x01(\fR\x04hash\"F\n" +
 	"\aPartRun\x12%\n" +
 	"\x0efirst_sequence\x18\x01 \x01(\x04R\rfirstSequence\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\x9f\x02\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xdb\x02\n" +
 	"\n" +
 	"SealedBody\x12\x1d\n" +
 	"\n" +
@@ -2914,9 +2924,12 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06ticket\x18\x06 \x01(\fR\x06ticket\x12!\n" +
 	"\fkeeps_ticket\x18\a \x01(\bR\vkeepsTicket\x12\x1b\n" +
 	"\tin_memory\x18\b \x01(\bR\binMemory\x12\x1d\n" +
-	"\ahistory\x18\t \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	"\ahistory\x18\t \x01(\x06H\x00R\ahistory\x88\x01\x01\x12(\n" +
+	"\rroster_height\x18\n" +
+	" \x01(\x04H\x01R\frosterHeight\x88\x01\x01B\n" +
 	"\n" +
-	"\b_history\"\xd7\x02\n" +
+	"\b_historyB\x10\n" +
+	"\x0e_roster_height\"\xd7\x02\n" +
 	"\rSealedContent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +

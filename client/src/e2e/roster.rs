@@ -332,6 +332,11 @@ impl Roster {
         self.row.roster_hash.clone()
     }
 
+    /// The height of the newest event.
+    pub fn height(&self) -> u64 {
+        self.row.roster_height
+    }
+
     /// The current members, with the fingerprints of their user keys.
     pub fn members(&self) -> Vec<(Handle, [u8; 32])> {
         let now = |(user, standings): (&Handle, &Vec<(u64, Standing)>)| {

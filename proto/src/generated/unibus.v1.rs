@@ -4919,6 +4919,10 @@ pub struct SealedBody {
     /// one than the cluster's is refused (EPOCH_STALE), because a restore may have lost the letters.
     #[prost(fixed64, optional, tag = "9")]
     pub history: ::core::option::Option<u64>,
+    /// For a session whose key travels in letters: the height of the roster whose members were sent the key. From feature
+    /// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
+    #[prost(uint64, optional, tag = "10")]
+    pub roster_height: ::core::option::Option<u64>,
 }
 /// The content of a sealed body. It repeats what nodes say around it, as Megolm covers only its own ciphertext.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

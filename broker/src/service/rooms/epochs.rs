@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use unibus_machine::uses_keyrings;
+use unibus_machine::{is_ephemeral, uses_keyrings};
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::EPOCH_BUMPS_MAX;
 use unibus_proto::log::{EpochBumps, RevocationSettled, proposal::Command};
@@ -61,7 +61,9 @@ impl<E: Env> Service<E> {
             let replica = self.shards().group(shard)?;
             let (mut rooms, next) = replica.view(|machine| machine.encrypted_rooms_of(user, after, EPOCH_BUMPS_MAX));
             if only_keyrings {
-                rooms.retain(|room| replica.view(|machine| machine.room(*room)).is_some_and(|row| uses_keyrings(&row)));
+                // A sender of letters finds a new reader within a second, which suffices only where nothing is stored.
+                let must_learn = |row| uses_keyrings(&row) || !is_ephemeral(&row);
+                rooms.retain(|room| replica.view(|machine| machine.room(*room)).is_some_and(must_learn));
             }
             if !rooms.is_empty() {
                 let room_ids = rooms.iter().map(|room| room.to_bytes()).collect();

@@ -42,6 +42,7 @@ const RECHECKS_MAX: u32 = 3;
 /// This program's last look at the readers of a room.
 pub(super) struct Checked {
     at: Duration,
+    roster_height: u64,
     /// The devices that may read.
     live: BTreeSet<String>,
     /// Id of the session whose key they were sent.
@@ -58,6 +59,9 @@ struct Attempt<'a> {
     is_main: bool,
     /// Start of the publish. Freshness counts from here: at a distance, a check takes longer than it stays fresh.
     handed_in: Duration,
+    /// The height of the roster, if the attempt relies on a check from before the publish. The nodes refuse its messages
+    /// if a member has joined since. The next attempt checks anew, so a series of joins cannot starve a publisher.
+    roster_height: Option<u64>,
     unsealed: &'a [&'a Job],
     /// Sealed messages that wait for space in the publisher's window.
     sealed: VecDeque<(Outgoing, &'a Job)>,
@@ -111,11 +115,13 @@ impl<P: Platform> Sealer<P> {
         for _ in 0..SEALS_MAX {
             let left: Vec<usize> = (0..jobs.len()).filter(|at| acks[*at].is_none()).collect();
             let unsealed: Vec<&Job> = left.iter().map(|at| &jobs[*at]).collect();
+            let earlier_check = state.checked.get(&room).filter(|checked| handed_in < checked.at + FRESH);
             let mut attempt = Attempt {
                 room,
                 feed,
                 is_main,
                 handed_in,
+                roster_height: earlier_check.map(|checked| checked.roster_height),
                 unsealed: &unsealed,
                 sealed: VecDeque::new(),
                 receipts: Vec::new(),
@@ -287,7 +293,8 @@ impl<P: Platform> Sealer<P> {
         let Some((session, letters)) = self.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
-        state.checked.insert(room, Checked { at, live, session, writer });
+        let roster_height = state.rosters[&room].height();
+        state.checked.insert(room, Checked { at, roster_height, live, session, writer });
         Ok(())
     }
 
@@ -351,11 +358,18 @@ impl<P: Platform> Sealer<P> {
         let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
         let in_memory = !attempt.is_main;
         let history = Some(sealing.history);
+        let roster_height = attempt.roster_height;
         attempt.sealed.extend(chunk.iter().map(|job| {
             let Message { headers, body } = job.outgoing.message.clone();
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
-            let sealed =
-                SealedBody { keyring_id: keyring_id.clone(), ticket: ticket.clone(), in_memory, history, ..sealed };
+            let sealed = SealedBody {
+                keyring_id: keyring_id.clone(),
+                ticket: ticket.clone(),
+                in_memory,
+                history,
+                roster_height,
+                ..sealed
+            };
             let mut outgoing = job.outgoing.with_body(sealed.encode_to_vec());
             // The room may have become forward secret since the message was queued.
             if let Some(id) = outgoing.id.as_mut().filter(|_| keyring.is_none()) {

@@ -23,7 +23,8 @@ use crate::step::{CommandReply, Step, done};
 /// rooms that keep entries until they are acknowledged, messages with a time to live. 7: fetches with an id. 8: keyrings,
 /// and a size limit that does not count a message's seal. 9: message ids, consumers over filters, shared
 /// consumers, and dead letters in rows of their own. 10: guests in encrypted rooms. 11: the cluster's policy,
-/// invitations, and signed rooms. 12: keys, locks and schedules. 13: work queues keep skipped jobs.
+/// invitations, and signed rooms. 12: keys, locks and schedules. 13: work queues keep skipped jobs, ids for batches
+/// and schedules, and checks of replies and of the rosters of letters.
 pub const FEATURE_LEVEL: u32 = 13;
 /// The feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
 pub const SKIPPED_JOBS_LEVEL: u32 = 13;
@@ -31,6 +32,8 @@ pub const SKIPPED_JOBS_LEVEL: u32 = 13;
 pub const BATCH_IDS_LEVEL: u32 = 13;
 /// The feature level from which a reply to a message that a restore has lost is refused.
 pub const REPLIES_LEVEL: u32 = 13;
+/// The feature level from which a message is refused if its letters were sent before a member joined.
+pub(crate) const LETTER_ROSTERS_LEVEL: u32 = 13;
 /// The feature level of keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 /// The feature level of guests, who write to an encrypted room with a publish grant.

@@ -36,7 +36,7 @@ use crate::consumer;
 use crate::e2e::keyring::{KeyUses, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::cluster::{KEYRINGS_LEVEL, REPLIES_LEVEL};
+use crate::meta::cluster::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
 use crate::mutants;
 use crate::publish::answers::Known;
@@ -338,6 +338,8 @@ fn admit<R: Rows>(
     if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
         require(!recovery::is_other_history(group, sealed.history), epoch_stale)?;
         require(keys.are_stored(rows, group, (id, room), device, sealed), epoch_stale)?;
+        let height = sealed.roster_height.filter(|_| group.feature_level >= LETTER_ROSTERS_LEVEL);
+        require(height.is_none_or(|height| height == room.roster_height), epoch_stale)?;
     }
     Ok(sealed)
 }

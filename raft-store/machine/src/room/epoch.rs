@@ -1,6 +1,6 @@
 //! Epochs that begin without a roster event. When a member or one of their devices is revoked in the cluster,
-//! their rooms begin a new epoch and refuse messages that are sealed with the keys they had. Rooms with keyrings
-//! do so after every change of a member's devices or status, so that writers need not poll for new readers.
+//! their rooms begin a new epoch and refuse messages that are sealed with the keys they had. Stored rooms and those
+//! with keyrings do so after every change of a member's devices or status, so that writers miss no new reader.
 //!
 //! The user's shard numbers each revocation and keeps a mark (`Revocation`) until all of the user's rooms
 //! have followed. The node that handles a revocation writes `EpochBumps` into the log of each shard, and then
@@ -25,8 +25,8 @@ pub(crate) fn revoked<R: Rows>(step: &mut Step<'_, R>, user: &str) {
     mark(step, user, false);
 }
 
-/// Notes that the readers of a user of this shard changed in another way, so that their rooms with keyrings begin a new
-/// epoch.
+/// Notes that the readers of a user of this shard changed in another way, so that their stored rooms and those with
+/// keyrings begin a new epoch.
 pub(crate) fn readers_changed<R: Rows>(step: &mut Step<'_, R>, user: &str) {
     if step.knows_keyrings() {
         let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
