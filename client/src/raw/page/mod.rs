@@ -207,8 +207,15 @@ impl<P: Platform> Client<P> {
     /// or have expired do not count.
     pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
         let query = PageQuery { start: PageStart::Last, count: count.max(1), count_only: true };
-        let page = self.page(&room.into(), query).await?;
-        Ok(page.is_full(query).then_some(page.first.sequence))
+        let room = room.into();
+        match self.page(&room, query).await {
+            // A guest reads no pages, but may search for its own messages.
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => {
+                let mut found = 1..;
+                Ok(self.look_back(room, |_| found.next() >= Some(count)).await?.map(|seen| seen.sequence))
+            }
+            page => page.map(|page| page.is_full(query).then_some(page.first.sequence)),
+        }
     }
 
     /// The message that is nearest to a start in its direction, as the nodes store it.
