@@ -6,7 +6,6 @@ pub(crate) mod ephemeral;
 pub(crate) mod erasures;
 pub(crate) mod fence;
 pub(crate) mod in_order;
-pub(crate) mod jobs;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
 pub(crate) mod log_time;

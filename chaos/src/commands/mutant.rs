@@ -141,7 +141,8 @@ pub fn gate(sim: &Sim) -> ExitCode {
     let mut escaped = 0;
     println!("| planted bug | caught as | seeds |\n|---|---|---|");
     let rare = [Mutant::EnableLeaderRestore, Mutant::ReadsByOpenraft];
-    for mutant in Mutant::value_variants().iter().filter(|mutant| !rare.contains(mutant)) {
+    let of_walk = [Mutant::LateRoomIgnored, Mutant::WorkNotIndexed, Mutant::RevivedDropped, Mutant::IdsForgottenEarly];
+    for mutant in Mutant::value_variants().iter().filter(|mutant| !rare.contains(mutant) && !of_walk.contains(mutant)) {
         let sim = Sim { mutant: Some(*mutant), every_mutant: false, ..sim.clone() };
         match sweep::until_caught(&sim) {
             Ok(Some((seeds, broken))) => println!("| `{}` | {broken} | {seeds} |", name(*mutant)),

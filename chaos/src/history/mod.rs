@@ -4,7 +4,6 @@
 pub mod erasures;
 pub mod file;
 pub mod in_order;
-pub mod jobs;
 pub mod keyrings;
 pub mod log_time;
 pub mod old_copies;
@@ -160,8 +159,6 @@ pub struct History {
     pub survivors: Vec<survivors::Survived>,
     /// Messages of a consumer with a key.
     pub in_order: in_order::InOrder,
-    /// Jobs with ids in the rooms of a filter.
-    pub jobs: jobs::Jobs,
     /// Events in the encrypted room.
     pub keyrings: keyrings::Keyrings,
     /// Keys, locks and schedules.
@@ -352,7 +349,6 @@ pub(crate) mod testing {
             restored: None,
             survivors: Vec::new(),
             in_order: Default::default(),
-            jobs: Default::default(),
             keyrings: Default::default(),
             state: Default::default(),
             faults: Vec::new(),

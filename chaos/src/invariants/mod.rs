@@ -6,7 +6,6 @@ pub mod ephemeral;
 pub mod erasures;
 pub mod fence;
 pub mod in_order;
-pub mod jobs;
 pub mod keyrings;
 pub mod log_time;
 pub mod monotonic_reads;
@@ -48,7 +47,7 @@ impl fmt::Display for Violation {
 pub type Check = fn(&History) -> Result<(), Violation>;
 
 /// Every checker.
-pub const ALL: [Check; 27] = [
+pub const ALL: [Check; 26] = [
     acked_durable::check,
     total_order::check,
     real_time::check,
@@ -69,7 +68,6 @@ pub const ALL: [Check; 27] = [
     restored::check,
     survivors::check,
     in_order::check,
-    jobs::check,
     keyrings::check,
     state::calls::check,
     state::watches::check,

@@ -260,7 +260,6 @@ impl Run {
         self.start_removals(plan).await;
         self.start_erasures(plan).await;
         self.start_in_order(plan).await;
-        self.start_jobs(plan).await;
         let mut state = if plan.state { Some(Box::pin(self.start_state(plan.seed)).await?) } else { None };
         let readers = self.start_readers(plan);
         let producers = self.start_producers(plan, rooms).await;
@@ -291,7 +290,6 @@ impl Run {
         self.drain(&readers, rooms).await?;
         self.drain_ephemeral(&members).await?;
         self.drain_consumer(rooms[0]).await?;
-        self.drain_jobs().await?;
         Box::pin(self.drain_erasures(plan)).await?;
         self.handle.note("drained");
         drop(sampler);

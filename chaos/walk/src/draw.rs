@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use unibus_chaos::sim::random::Random;
 
 use crate::route::{
-    Action, Batch, Fault, Health, Keeping, NodeChange, Place, Protection, Reading, Role, Route, Scope, Setting,
-    Steering, Step, Terms, User,
+    Action, Batch, Content, Fault, Health, Keeping, NodeChange, Place, Protection, Reading, Role, Route, Scope,
+    Setting, Steering, Step, Terms, User,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -23,6 +23,7 @@ pub enum Feature {
     Files,
     Delays,
     Pages,
+    Positions,
     Subscriptions,
     Requests,
     Consumers,
@@ -57,6 +58,7 @@ impl Feature {
             Action::PutFile(_) => Self::Files,
             Action::Delay(_) => Self::Delays,
             Action::Read(_) | Action::ReadBusy(_) => Self::Pages,
+            Action::Bookmark | Action::Reply => Self::Positions,
             Action::Subscribe(_) => Self::Subscriptions,
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
@@ -77,7 +79,8 @@ impl Feature {
     fn share(self) -> u64 {
         match self {
             Self::Encryption | Self::Consumers => 65,
-            Self::Faults | Self::Members | Self::Retention => 40,
+            Self::Faults | Self::Members | Self::Retention | Self::Expiry => 40,
+            Self::WorkQueues | Self::Files | Self::Deletion => 30,
             _ => 22,
         }
     }
@@ -98,7 +101,7 @@ pub fn route(seed: u64) -> Route {
 
     let places = &[Place::A, Place::B][..draw.pick(&[1, 2])];
     places.iter().for_each(|place| draw.open_room(*place));
-    for _ in 0..draw.random.between(20, 45) {
+    for _ in 0..draw.random.between(30, 80) {
         let place = draw.pick(places);
         draw.step(place);
     }
@@ -136,7 +139,7 @@ impl Draw {
     }
 
     fn scope(&mut self) -> Scope {
-        self.pick(&[Scope::Room, Scope::Room, Scope::Filter])
+        self.pick(&[Scope::Room, Scope::Filter])
     }
 
     fn open_room(&mut self, place: Place) {
@@ -187,7 +190,7 @@ impl Draw {
     }
 
     fn publish(&mut self, expires: bool) -> Action {
-        let first = self.pick(&[Health::Healthy, Health::Healthy, Health::FailsOnce, Health::FailsAlways]);
+        let first = self.pick(&[Health::Healthy, Health::FailsOnce, Health::FailsAlways]);
         Action::Publish(Batch { count: self.pick(&[1, 1, 2, 3, 12]), first, expires })
     }
 
@@ -202,12 +205,20 @@ impl Draw {
             Feature::Members if self.one_in(2) => Action::Dismiss(self.user()),
             Feature::Members => Action::Admit(self.user(), self.role()),
             Feature::Grants => Action::ToggleGrant,
-            Feature::Ids => Action::PublishWithId(few),
+            Feature::Ids => {
+                Action::PublishWithId(self.pick(&[Content::Message, Content::Batch, Content::File, Content::Delayed]))
+            }
+            Feature::Positions => self.pick(&[Action::Bookmark, Action::Reply]),
             Feature::Files => Action::PutFile(self.pick(&[0, 1, 257])),
             Feature::Delays => Action::Delay(self.pick(&[1, 3])),
             Feature::Pages | Feature::Retention => {
                 let count = self.pick(&[1, 3, 20]);
-                let reading = self.pick(&[Reading::Pages(count + 1), Reading::Stream, Reading::Last(count)]);
+                let reading = self.pick(&[
+                    Reading::Pages(count + 1),
+                    Reading::PagesBackwards(count + 1),
+                    Reading::Stream,
+                    Reading::Last(count),
+                ]);
                 self.pick(&[Action::Read(reading), Action::ReadBusy(reading)])
             }
             Feature::Subscriptions => Action::Subscribe(self.scope()),
@@ -243,7 +254,7 @@ impl Draw {
             self.steps.iter().copied().filter(|step| matches!(step.2, Action::PutConsumer(..))).collect();
         let earlier = self.random.pick(&puts).filter(|_| !self.one_in(5));
         let Some(&Step(user, place, Action::PutConsumer(scope, _))) = earlier else {
-            let terms = Terms { from_latest: self.one_in(3), keyed: self.one_in(2), slow_retry: self.one_in(3) };
+            let terms = Terms { from_latest: self.one_in(3), keyed: self.one_in(2), slow_retry: self.one_in(2) };
             let put = Action::PutConsumer(self.scope(), terms);
             return self.steps.push(Step(user, place, put));
         };
@@ -252,6 +263,7 @@ impl Draw {
         let action = match self.random.below(12) {
             0 => Action::RemoveConsumer(scope),
             1..3 => Action::StartWorker(scope),
+            _ if scope == Scope::Filter => Action::Drain(scope),
             3..5 => Action::Pull { abandons: self.one_in(3) },
             5..8 => Action::Steer(self.pick(&steerings)),
             _ => Action::Drain(scope),

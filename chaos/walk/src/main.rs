@@ -22,6 +22,17 @@ use clap::Parser;
 use crate::route::Route;
 use crate::verdict::KnownFault;
 
+/// The planted bugs that walks must catch.
+const MUTANTS: [&str; 7] = [
+    "upload-refused-late",
+    "reader-deletes-jobs",
+    "last-ignores-retention",
+    "late-room-ignored",
+    "work-not-indexed",
+    "revived-dropped",
+    "ids-forgotten-early",
+];
+
 /// Lets simulated users call the Rust SDK at random, and checks what they expect.
 ///
 /// Exit code 0: passed, 1: an expectation is broken, 2: wrong arguments.
@@ -53,7 +64,7 @@ struct Arguments {
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Plants a bug, and stops at the first walk that catches it. Needs the Cargo feature `mutants`.
-    #[arg(long, value_parser = ["upload-refused-late", "reader-deletes-jobs", "last-ignores-retention"])]
+    #[arg(long, value_parser = MUTANTS)]
     mutant: Option<String>,
 }
 

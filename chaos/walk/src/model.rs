@@ -6,7 +6,7 @@ use std::time::Duration;
 use unibus_client::{Message, Received};
 use unibus_proto::id::RoomId;
 
-use crate::route::{Health, Keeping, Place, Protection, Role, Scope, Terms, User};
+use crate::route::{Content, Health, Keeping, Place, Protection, Role, Scope, Terms, User};
 use crate::site::now;
 
 /// The time to live of messages that expire.
@@ -39,7 +39,7 @@ pub struct Room {
     pub floor: u64,
     pub head: u64,
     pub messages: BTreeMap<Number, Sent>,
-    pub ids: BTreeMap<(User, u8), Number>,
+    pub ids: BTreeMap<(User, Content), Vec<Number>>,
     pub consumers: BTreeMap<(User, Scope), Consumer>,
     pub values: BTreeMap<String, String>,
 }

@@ -82,8 +82,8 @@ pub enum Action {
     Dismiss(User),
 
     Publish(Batch),
-    /// Publishes under one of a few ids.
-    PublishWithId(u8),
+    /// Publishes under the user's id for this kind of content.
+    PublishWithId(Content),
     /// Stores a file of this number of KiB.
     PutFile(usize),
     /// Publishes after this number of seconds.
@@ -92,6 +92,10 @@ pub enum Action {
     /// Reads while the admin publishes.
     ReadBusy(Reading),
     Subscribe(Scope),
+    /// Saves the position of the newest message.
+    Bookmark,
+    /// Reads and answers the message at the saved position.
+    Reply,
     /// Sends a request to a service of this user.
     Request(User),
 
@@ -179,6 +183,14 @@ pub struct Batch {
     pub expires: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Content {
+    Message,
+    Batch,
+    File,
+    Delayed,
+}
+
 /// The result of a message as a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
@@ -191,6 +203,7 @@ pub enum Health {
 pub enum Reading {
     /// All messages, in pages of this size.
     Pages(usize),
+    PagesBackwards(usize),
     Stream,
     Last(usize),
 }

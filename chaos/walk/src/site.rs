@@ -91,10 +91,8 @@ impl Site {
 
     /// Returns whether a fault explains the error of a call that began at this time.
     pub fn explains(&self, error: &Error, began: Duration) -> bool {
-        let is_open = error.is_transient() || error.code.outcome() == Outcome::Unknown;
-        let is_passing = is_open || matches!(error.code, ErrorCode::NoLeader | ErrorCode::Unreachable);
-        (is_passing || error.outcome == Outcome::Unknown)
-            && self.faults_end.get().is_some_and(|end| began < end + AFTERMATH)
+        let is_disturbed = self.faults_end.get().is_some_and(|end| began < end + AFTERMATH);
+        is_disturbed && (error.is_transient() || error.outcome == Outcome::Unknown)
     }
 
     /// Waits for the end of all faults, and until the nodes are ready.

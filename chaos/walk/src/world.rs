@@ -14,7 +14,7 @@ use unibus_chaos::sim::random::Random;
 use unibus_chaos::sim::runtime::Handle;
 use unibus_client::e2e::KeyStore;
 use unibus_client::state::{Lock, RoomState};
-use unibus_client::{Error, ErrorCode, Received, RoomPublisher, Start, Unibus};
+use unibus_client::{Error, ErrorCode, Position, Received, RoomPublisher, Start, Unibus};
 use unibus_proto::files::Identity;
 use unibus_proto::id::RoomId;
 
@@ -39,6 +39,8 @@ pub struct World {
     pub entitled: BTreeMap<Number, BTreeSet<User>>,
     /// Users who were invited or reinstated, which no admin of a room takes part in.
     pub let_in: BTreeSet<User>,
+    /// The saved positions, which outlive programs, rooms and restores.
+    pub bookmarks: BTreeMap<Place, Bookmark>,
     pub backup: Option<Backup>,
     pub restores: u64,
     pub rekeyings: u64,
@@ -91,6 +93,14 @@ pub struct Journal {
     pub failed: BTreeSet<JobId>,
 }
 
+#[derive(Clone)]
+pub struct Bookmark {
+    pub message: Received,
+    pub position: Position,
+    /// The number of restores before it was saved.
+    pub restores: u64,
+}
+
 pub struct Backup {
     pub saved: Saved,
     pub model: Model,
@@ -108,6 +118,7 @@ impl World {
             journal: Arc::default(),
             entitled: BTreeMap::new(),
             let_in: BTreeSet::new(),
+            bookmarks: BTreeMap::new(),
             backup: None,
             restores: 0,
             rekeyings: 0,

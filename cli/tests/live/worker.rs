@@ -265,3 +265,34 @@ fn a_worker_outlives_a_handler_that_panics_before_it_returns_its_future() {
         assert_eq!(dead.iter().map(|dead| &*dead.reason).collect::<Vec<_>>(), ["the handler panicked"]);
     });
 }
+
+#[test]
+fn a_room_that_contradicts_the_trust_file_does_not_end_the_worker_of_a_filter() {
+    let node = node_with_jobs(&[], "");
+    node.ok("room create ops.other");
+    block_on(async {
+        let bus = connect(&node).await;
+        let trust = bus.keys().export_trust().await.unwrap();
+        node.ok("room remove ops.other --yes");
+        node.ok("room create ops.other --plaintext");
+        node.ok("pub ops.other refused");
+        node.ok("pub ops.jobs healthy");
+
+        let deferred = Arc::new(Mutex::new(Vec::new()));
+        let observed = deferred.clone();
+        let worker = bus.keys_in_memory().trusting(trust).worker("ops.>", "w").count(2).on_event(move |event| {
+            if let WorkerEvent::Deferred { message, .. } = event {
+                observed.lock().push(message.subject.to_string());
+            }
+        });
+        let mut handled = Vec::new();
+        let end = worker.run(|job| {
+            handled.push(text(&job));
+            async { Ok(()) }
+        });
+
+        assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
+        assert_eq!(handled, ["healthy"]);
+        assert_eq!(*deferred.lock(), ["ops.other"]);
+    });
+}

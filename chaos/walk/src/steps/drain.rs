@@ -1,6 +1,6 @@
 //! Draining a consumer: every readable job must get done, and the counts must be those of the jobs that are left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::ready;
@@ -91,7 +91,7 @@ impl World {
 
         let room = self.model.room(place);
         if !before.has_pending() {
-            let ahead = |stored: std::collections::BTreeMap<u64, &Sent>, counts: &dyn Fn(&Sent) -> bool| {
+            let ahead = |stored: BTreeMap<u64, &Sent>, counts: &dyn Fn(&Sent) -> bool| {
                 stored.range(shown.next_sequence..).filter(|(at, sent)| !dead.contains(at) && counts(sent)).count()
                     as u64
             };

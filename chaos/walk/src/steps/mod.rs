@@ -3,8 +3,10 @@
 
 mod consumers;
 mod drain;
+mod ids;
 mod operator;
 mod people;
+mod positions;
 mod publish;
 mod read;
 mod requests;
@@ -65,7 +67,9 @@ impl World {
             Action::Dismiss(member) => self.dismiss(user, place, member).boxed_local(),
             Action::Invite { withdraws } => self.invite(place, withdraws).boxed_local(),
             Action::Publish(batch) => self.publish(user, place, batch).boxed_local(),
-            Action::PublishWithId(id) => self.publish_with_id(user, place, id).boxed_local(),
+            Action::PublishWithId(content) => self.publish_with_id(user, place, content).boxed_local(),
+            Action::Bookmark => self.bookmark(place).boxed_local(),
+            Action::Reply => self.reply(user, place).boxed_local(),
             Action::PutFile(kib) => self.put_file(user, place, kib << 10).boxed_local(),
             Action::Delay(seconds) => self.delay(user, place, Duration::from_secs(seconds)).boxed_local(),
             Action::Read(reading) => self.read(user, place, reading, false).boxed_local(),

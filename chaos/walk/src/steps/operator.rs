@@ -49,6 +49,8 @@ impl World {
 
         let groups = site.insist(async || client.groups(None).await).await?.groups;
         ensure!(Counts, groups.len() == site.cluster.groups().count(), "the groups are {groups:?}");
+        let nodes = site.insist(async || client.topology().await).await?.nodes;
+        ensure!(Counts, nodes.len() == site.cluster.ids().len(), "the nodes are {nodes:?}");
         site.insist(async || client.status(None).await).await?;
         site.insist(async || client.node_config(None).await).await?;
         site.insist(async || client.snapshot(None).await).await?;
@@ -162,6 +164,9 @@ impl World {
         let dismissed = backup.dismissed.clone();
         let backup_ms = backup.saved.record.source.as_ref().map_or(0, |source| source.time_ms);
         self.let_in.extend(&before.revoked);
+        // The restore undoes resets and removals of consumers too.
+        let finished = self.journal.lock().ever_finished.clone();
+        self.journal.lock().finished = finished;
         for (&user, program) in &mut self.programs {
             for (&place, room) in &before.rooms {
                 if !self.model.may_read(user, place) || self.model.rooms[&place].id != room.id {

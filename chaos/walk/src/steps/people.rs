@@ -167,7 +167,7 @@ impl World {
         self.site.insist(async || owner.add_device(&device).await).await?;
         self.site.insist(async || old.keys().share_keyrings(device.device_id()).await).await?;
         let new = self.sign_in(user, device).await?;
-        if self.setting.disks.contains(&user) {
+        if self.setting.disks.contains(&user) && old.identity().user_signer().is_some() {
             let key = self.site.insist(async || old.keys().begin_backup().await).await?;
             let restored = self.site.insist(async || new.keys().restore_backup(&key).await).await?;
             ensure!(Access, restored.refused == 0, "the key backup gives {restored:?}");

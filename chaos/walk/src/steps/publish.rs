@@ -142,28 +142,6 @@ impl World {
         Ok(failure)
     }
 
-    pub async fn publish_with_id(&mut self, user: User, place: Place, id: u8) -> Checked<bool> {
-        let bus = self.bus(user);
-        let began = now();
-        let room = self.model.room(place);
-        let earlier = room.ids.get(&(user, id)).map(|number| room.messages[number].clone());
-        let sent = earlier.clone().unwrap_or_else(|| self.compose(user, place));
-        let send = async || bus.publisher(place.name()).await?.send_with_id(id.to_string(), sent.message()).await;
-        let ack = match self.site.insist(send).await {
-            Ok(ack) => ack,
-            Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
-        };
-
-        if let Some(earlier) = earlier {
-            let is_same = ack.duplicate && earlier.sequence().is_none_or(|sequence| sequence == ack.sequence.0);
-            ensure!(Counts, is_same, "the repetition of {earlier:?} got {ack:?}");
-        } else {
-            self.model.room(place).ids.insert((user, id), sent.number);
-            self.record(place, sent, &Ok(ack.sequence.0))?;
-        }
-        Ok(true)
-    }
-
     pub async fn put_file(&mut self, user: User, place: Place, bytes: usize) -> Checked<bool> {
         let bus = self.bus(user);
         let sent = Sent { file_bytes: Some(bytes), ..self.compose(user, place) };

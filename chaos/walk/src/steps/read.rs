@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use futures::future::join;
 use unibus_client::e2e::Refusal;
-use unibus_client::{Entry, Error, ErrorCode, Item, Received, Start};
+use unibus_client::{Entry, Error, ErrorCode, Item, PageStart, Received, Start};
 
 use super::publish::{file_content, file_parts};
 use crate::coverage::api;
@@ -32,16 +32,18 @@ async fn read_into(read: &mut ReadResult, bus: &Bus, place: Place, reading: Read
     let mut stream = match reading {
         Reading::Stream => subscribe.from_earliest().await?,
         Reading::Last(count) => subscribe.from_last(count as u64).await?,
-        Reading::Pages(count) => {
+        Reading::Pages(count) | Reading::PagesBackwards(count) => {
             let reader = api!(bus.reader());
-            let mut from = Start::Earliest;
+            let is_forward = reading == Reading::Pages(count);
+            let mut start = if is_forward { PageStart::From(Start::Earliest) } else { PageStart::Last };
             loop {
-                let page = reader.read(place.name(), from, count).await?;
-                if page.messages.is_empty() {
+                let page = reader.page(place.name(), start, count).await?;
+                start = if is_forward { page.later() } else { page.earlier() };
+                let at = if is_forward { read.messages.len() } else { 0 };
+                read.messages.splice(at..at, page.messages.into_iter().map(|opened| (opened.message, opened.refusal)));
+                if page.at_end {
                     return Ok(());
                 }
-                from = Start::Sequence(page.next);
-                read.messages.extend(page.messages.into_iter().map(|opened| (opened.message, opened.refusal)));
             }
         }
     };

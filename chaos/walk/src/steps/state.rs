@@ -39,9 +39,7 @@ impl World {
         if !self.has_state(place) {
             return Ok(false);
         }
-        let is_plain = self.model.room(place).protection == Protection::Plaintext;
-        let is_allowed =
-            self.model.role(user, place) >= Some(Role::Member) || is_plain && self.model.may_publish(user, place);
+        let is_allowed = self.model.role(user, place) >= Some(Role::Member);
         let state = self.state(user, place).await;
         let key = format!("key{key}");
         let value = self.random.next_u64().to_string();

@@ -84,7 +84,7 @@ impl Track {
     /// Gives a room a tentative start.
     pub fn start_if_kept(&mut self, room: RoomId, sequence: Sequence) {
         self.next.insert(room, sequence.0);
-        if !unibus_machine::mutants::is("last-ignores-retention") {
+        if !mutants::is("last-ignores-retention") {
             self.tentative.insert(room);
         }
     }

@@ -1,0 +1,123 @@
+//! Ids: whatever is sent under one is stored once, and other content under it does not pass for the same.
+
+use std::time::Duration;
+
+use unibus_client::state::When;
+use unibus_client::{Comparison, Error, ErrorCode};
+
+use super::publish::file_content;
+use crate::coverage::api;
+use crate::model::{Fate, NUMBER_HEADER, Sent, body_of};
+use crate::route::{Content, Keeping, Place, Role, User};
+use crate::site::now;
+use crate::verdict::{Checked, ensure};
+use crate::world::{Bus, World};
+
+const BATCH_SIZE: usize = 3;
+const FILE_BYTES: usize = 100;
+const DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+struct Answer {
+    /// Empty for a delayed message.
+    sequences: Vec<u64>,
+    duplicate: Option<Comparison>,
+}
+
+async fn send(bus: &Bus, place: Place, content: Content, all: &[Sent]) -> Result<Answer, Error> {
+    let id = format!("{content:?}");
+    let number = all[0].number;
+    let name = number.to_string();
+    match content {
+        Content::Message | Content::Batch => {
+            let publisher = bus.publisher(place.name()).await?;
+            let messages: Vec<_> = all.iter().map(Sent::message).collect();
+            let acks = publisher.send_batch(id.as_str(), messages.clone()).await?;
+            let duplicate = match acks.iter().all(|ack| ack.duplicate) {
+                true => publisher.compare(&[(id.into(), messages, acks[0])]).await?.pop(),
+                false => None,
+            };
+            Ok(Answer { sequences: acks.iter().map(|ack| ack.sequence.0).collect(), duplicate })
+        }
+        Content::File => {
+            let bytes = file_content(number, FILE_BYTES);
+            let file = Box::pin(api!(bus.put_file_with_id(place.name(), &name, id, &bytes[..]))).await?;
+            Ok(Answer { sequences: vec![file.sequence.0], duplicate: file.duplicate })
+        }
+        Content::Delayed => {
+            let write =
+                bus.state(place.name()).await?.schedule(all[0].sender.name(), When::after(DELAY), body_of(number));
+            Ok(Answer { sequences: Vec::new(), duplicate: write.header(NUMBER_HEADER, name).id(id).await?.duplicate })
+        }
+    }
+}
+
+impl World {
+    fn compose_content(&mut self, user: User, place: Place, content: Content) -> Vec<Sent> {
+        let count = if content == Content::Batch { BATCH_SIZE } else { 1 };
+        let file_bytes = (content == Content::File).then_some(FILE_BYTES);
+        let is_delayed = content == Content::Delayed;
+        (0..count).map(|_| Sent { file_bytes, is_delayed, ..self.compose(user, place) }).collect()
+    }
+
+    pub async fn publish_with_id(&mut self, user: User, place: Place, content: Content) -> Checked<bool> {
+        let is_possible = match content {
+            Content::Message | Content::Batch => true,
+            Content::File => self.model.room(place).keeping == Keeping::Always,
+            Content::Delayed => self.has_state(place) && self.model.role(user, place) >= Some(Role::Member),
+        };
+        if !is_possible {
+            return Ok(false);
+        }
+        let bus = self.bus(user);
+        let began = now();
+        let room = self.model.room(place);
+        let earlier: Option<Vec<_>> =
+            room.ids.get(&(user, content)).map(|numbers| numbers.iter().map(|it| room.messages[it].clone()).collect());
+        let all = earlier.clone().unwrap_or_else(|| self.compose_content(user, place, content));
+        let answer = match self.site.insist(async || send(&bus, place, content, &all).await).await {
+            Ok(answer) => answer,
+            Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
+        };
+
+        if earlier.is_some() {
+            let mut places = all.iter().zip(&answer.sequences);
+            let is_same = places.all(|(sent, sequence)| sent.sequence().is_none_or(|first| first == *sequence));
+            let is_duplicate = matches!(answer.duplicate, Some(Comparison::Same | Comparison::Unknown));
+            ensure!(Counts, is_same && is_duplicate, "the repetition of {all:?} got {answer:?}");
+        } else {
+            self.model.room(place).ids.insert((user, content), all.iter().map(|sent| sent.number).collect());
+            for (at, sent) in all.into_iter().enumerate() {
+                if let Some(sequence) = answer.sequences.get(at) {
+                    self.record(place, sent, &Ok(*sequence))?;
+                } else {
+                    self.model
+                        .room(place)
+                        .messages
+                        .insert(sent.number, Sent { fate: Fate::Due(began + DELAY), ..sent });
+                }
+            }
+        }
+        self.send_other_content(user, place, content).await
+    }
+
+    /// The other content stays out of the model, so no reader may find it.
+    async fn send_other_content(&mut self, user: User, place: Place, content: Content) -> Checked<bool> {
+        let bus = self.bus(user);
+        let other = self.compose_content(user, place, content);
+        let answer = self.site.insist(async || send(&bus, place, content, &other).await).await;
+        self.audit(place).await?;
+
+        let room = &self.model.rooms[&place];
+        let mut first = room.ids[&(user, content)].iter().map(|number| &room.messages[number]);
+        let is_readable = self.model.may_read(user, place)
+            && first.all(|sent| sent.sequence().is_some() && !sent.is_delayed && room.promises(user, sent));
+        let is_noticed = match &answer {
+            Ok(Answer { duplicate: Some(Comparison::Unknown), .. }) => !is_readable,
+            Ok(answer) => answer.duplicate == Some(Comparison::Different),
+            Err(error) => error.code == ErrorCode::IdReused,
+        };
+        ensure!(Kept, is_noticed, "other content under a used id got {answer:?}");
+        Ok(true)
+    }
+}
