@@ -90,7 +90,7 @@ func (b *Bus) subscribe(
 			yield:        yield,
 			next:         map[string]uint64{},
 			subjects:     map[string]string{},
-			restoredFrom: map[string]uint64{},
+			restoredFrom: map[string][]*v1.Position{},
 		}
 		ctx, cancel := b.conn.Bind(ctx)
 		defer cancel(nil)
@@ -120,8 +120,8 @@ type subscription struct {
 	recent      []ephemeralName
 	earlier     []ephemeralName
 
-	// restoredFrom has the lowest sequence of each room that was read in a history other than 0.
-	restoredFrom map[string]uint64
+	// restoredFrom has the first sequence of each room that was read in each history other than 0.
+	restoredFrom map[string][]*v1.Position
 
 	backoff transport.Backoff
 	heardAt time.Time
@@ -202,8 +202,9 @@ func (s *subscription) resume(room *Room) error {
 }
 
 func (s *subscription) noteRead(room string, sequence uint64) {
-	if lowest, isKnown := s.restoredFrom[room]; *s.history != 0 && (!isKnown || sequence < lowest) {
-		s.restoredFrom[room] = sequence
+	firsts := s.restoredFrom[room]
+	if *s.history != 0 && (len(firsts) == 0 || firsts[len(firsts)-1].History != *s.history) {
+		s.restoredFrom[room] = append(firsts, &v1.Position{RoomId: []byte(room), History: *s.history, Sequence: sequence})
 	}
 }
 
@@ -223,10 +224,7 @@ func (s *subscription) stream(ctx context.Context) error {
 	}
 	for room, next := range s.next {
 		request.Resume = append(request.Resume, &v1.RoomPosition{RoomId: []byte(room), NextSequence: next})
-		if lowest, isKnown := s.restoredFrom[room]; isKnown {
-			first := &v1.RoomPosition{RoomId: []byte(room), NextSequence: lowest}
-			request.RestoredFrom = append(request.RestoredFrom, first)
-		}
+		request.RestoredFrom = append(request.RestoredFrom, s.restoredFrom[room]...)
 	}
 	s.earlier = slices.Clone(s.recent)
 

@@ -2071,10 +2071,10 @@ type SubscribeRequest struct {
 	// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
 	// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
 	EntriesMax uint32 `protobuf:"varint,7,opt,name=entries_max,json=entriesMax,proto3" json:"entries_max,omitempty"`
-	// For rooms of `resume`: the first sequence that the subscriber has read in a history other than 0, or 1 if it cannot
-	// tell. If the cluster does not know `history` (see FindCutResponse.is_history_unknown), a room continues there at the
-	// latest.
-	RestoredFrom  []*RoomPosition `protobuf:"bytes,8,rep,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
+	// For rooms of `resume`: the first sequence that the subscriber has read in each history other than 0, or 1 if it cannot
+	// tell. If the cluster does not know that history (see FindCutResponse.is_history_unknown), the room continues there at
+	// the latest.
+	RestoredFrom  []*Position `protobuf:"bytes,8,rep,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2158,7 +2158,7 @@ func (x *SubscribeRequest) GetEntriesMax() uint32 {
 	return 0
 }
 
-func (x *SubscribeRequest) GetRestoredFrom() []*RoomPosition {
+func (x *SubscribeRequest) GetRestoredFrom() []*Position {
 	if x != nil {
 		return x.RestoredFrom
 	}
@@ -3020,7 +3020,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\xd1\x02\n" +
+	"\bEarliest\"\xcd\x02\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
@@ -3029,8 +3029,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\x05 \x01(\rR\vheartbeatMs\x12\x1d\n" +
 	"\ahistory\x18\x06 \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x1f\n" +
 	"\ventries_max\x18\a \x01(\rR\n" +
-	"entriesMax\x12<\n" +
-	"\rrestored_from\x18\b \x03(\v2\x17.unibus.v1.RoomPositionR\frestoredFromB\n" +
+	"entriesMax\x128\n" +
+	"\rrestored_from\x18\b \x03(\v2\x13.unibus.v1.PositionR\frestoredFromB\n" +
 	"\n" +
 	"\b_history\"\xf1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
@@ -3171,7 +3171,7 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	23, // 21: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
 	21, // 22: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
 	20, // 23: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	20, // 24: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.RoomPosition
+	19, // 24: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
 	26, // 25: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
 	27, // 26: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
 	28, // 27: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat

@@ -5275,11 +5275,11 @@ pub struct SubscribeRequest {
     /// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
     #[prost(uint32, tag = "7")]
     pub entries_max: u32,
-    /// For rooms of `resume`: the first sequence that the subscriber has read in a history other than 0, or 1 if it cannot
-    /// tell. If the cluster does not know `history` (see FindCutResponse.is_history_unknown), a room continues there at the
-    /// latest.
+    /// For rooms of `resume`: the first sequence that the subscriber has read in each history other than 0, or 1 if it cannot
+    /// tell. If the cluster does not know that history (see FindCutResponse.is_history_unknown), the room continues there at
+    /// the latest.
     #[prost(message, repeated, tag = "8")]
-    pub restored_from: ::prost::alloc::vec::Vec<RoomPosition>,
+    pub restored_from: ::prost::alloc::vec::Vec<Position>,
 }
 /// An item of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]

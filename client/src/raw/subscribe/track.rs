@@ -10,7 +10,7 @@ use unibus_proto::delivery::{entry_at, sequence_of};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{CaughtUp, DeliveryBatch, Restore, RoomPosition, SubscribeRequest};
+use unibus_proto::v1::{CaughtUp, DeliveryBatch, Position, Restore, RoomPosition, SubscribeRequest};
 
 use super::Start;
 use super::entry::{Run, malformed};
@@ -39,8 +39,8 @@ pub(super) struct Track {
     tentative: BTreeSet<RoomId>,
     /// The cluster's history in which the positions were read; `None` until a node has responded.
     pub history: Option<u64>,
-    /// The lowest sequence of each room that was read in a history other than 0. A second restore may change all from there.
-    restored_from: BTreeMap<RoomId, u64>,
+    /// The lowest sequence of each room that was read in each history other than 0. A later restore may lose that history.
+    restored_from: BTreeMap<(RoomId, u64), u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
     caught_up: bool,
@@ -75,8 +75,8 @@ impl Track {
     }
 
     fn note_read(&mut self, room: RoomId, sequence: u64) {
-        if self.history.is_some_and(|history| history != 0) {
-            let lowest = self.restored_from.entry(room).or_insert(sequence);
+        if let Some(history) = self.history.filter(|history| *history != 0) {
+            let lowest = self.restored_from.entry((room, history)).or_insert(sequence);
             *lowest = sequence.min(*lowest);
         }
     }
@@ -123,7 +123,11 @@ impl Track {
             heartbeat_ms: 0,
             history: self.history,
             entries_max: 0,
-            restored_from: self.restored_from.iter().map(position).collect(),
+            restored_from: self
+                .restored_from
+                .iter()
+                .map(|(&(room, history), &sequence)| Position { room_id: room.to_bytes(), history, sequence })
+                .collect(),
         }
     }
 
@@ -151,7 +155,7 @@ impl Track {
         }
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
-            self.restored_from.remove(&room);
+            self.restored_from.retain(|(of, _), _| *of != room);
             let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
             let message = format!(
                 "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
@@ -362,7 +366,7 @@ mod tests {
         }
 
         let request = track.request(&">".parse().expect("a filter"), false);
-        assert_eq!(request.restored_from, [RoomPosition { room_id: room.to_bytes(), next_sequence: 4 }]);
+        assert_eq!(request.restored_from, [Position { room_id: room.to_bytes(), history: 100, sequence: 4 }]);
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let filter: SubjectFilter = request.filter.parse()?;
         let entries_max = entries_max(&request)?;
-        let mut resume = position::by_room(&request.resume)?;
+        let mut resume = position::resumed(&request)?;
         let restore = self.move_to_cuts(user, &request, &mut resume).await?;
         let (mailbox, woken) = Mailbox::new();
         let registration = self.inner.registry.register(user, &filter, Arc::clone(&mailbox))?;

@@ -13,8 +13,8 @@ use crate::service::rooms::messages::check_position;
 use crate::service::{Failure, Outcome, Service};
 
 /// The positions given in a request.
-pub(super) fn by_room(positions: &[RoomPosition]) -> Outcome<BTreeMap<RoomId, u64>> {
-    let found = positions.len();
+pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+    let found = request.resume.len();
     if found > ROOMS_MAX {
         return Err(Failure::invalid(format!(
             "resume: found {found} positions, but a subscription can resume at most {ROOMS_MAX} rooms, with one \
@@ -22,10 +22,23 @@ pub(super) fn by_room(positions: &[RoomPosition]) -> Outcome<BTreeMap<RoomId, u6
         )));
     }
     let position = |position: &RoomPosition| Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence));
-    positions.iter().map(position).collect()
+    request.resume.iter().map(position).collect()
 }
 
 impl<E: Env> Service<E> {
+    /// The first sequence of each room that a subscriber has read in a history which the cluster does not know.
+    fn read_in_lost_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+        let meta = self.shards().group(GroupId::META)?;
+        let mut lowest = BTreeMap::new();
+        for first in
+            request.restored_from.iter().filter(|it| meta.view(|machine| machine.is_history_unknown(it.history)))
+        {
+            let sequence = lowest.entry(RoomId::from_bytes(&first.room_id)?).or_insert(first.sequence);
+            *sequence = first.sequence.min(*sequence);
+        }
+        Ok(lowest)
+    }
+
     /// Moves positions that were read in an earlier history back to the cuts of their rooms. Returns the news for the
     /// subscriber, or `None` if it knows the current history.
     pub(super) async fn move_to_cuts(
@@ -46,13 +59,13 @@ impl<E: Env> Service<E> {
         if restore.history == read_in {
             return Ok(None);
         }
-        let restored_from = by_room(&request.restored_from)?;
+        let lost_from = self.read_in_lost_histories(request)?;
         for (room, next) in std::mem::take(resume) {
             let Some(access) = self.readable_here(user, &Wanted::Id(room)) else {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
-            let restored_from = restored_from.get(&room).copied().unwrap_or(next);
+            let restored_from = lost_from.get(&room).copied().unwrap_or(next);
             let cut = self.cut_for_reader(&access, read_in, restored_from)?.filter(|cut| *cut < next);
             restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
             resume.insert(room, cut.unwrap_or(next));
