@@ -40,7 +40,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     let dir = tempfile::tempdir().map_err(|error| broken(format!("a directory: {error}")))?;
     let scene = Scene::set(run, plan, dir.path()).await.map_err(|error| broken(format!("without a lie: {error}")))?;
     scene.about_people().await?;
-    scene.about_messages().await.map_err(|error| broken(format!("reading without a lie: {error}")))??;
+    Box::pin(scene.about_messages()).await.map_err(|error| broken(format!("reading without a lie: {error}")))??;
     scene.about_work().await.map_err(|error| broken(format!("working without a lie: {error}")))??;
     scene.about_the_roster().await?;
     scene.about_removal().await.map_err(|error| broken(format!("removing without a lie: {error}")))??;

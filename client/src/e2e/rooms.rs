@@ -219,27 +219,40 @@ impl<P: Platform> Opener<P> {
             Item::Roster(change) => {
                 // It may have become encrypted.
                 self.plain.remove(&change.room_id);
-                let refusal = self.sealer.note(&change).await?;
+                let refusal = match self.sealer.note(&change).await {
+                    Ok(refusal) => refusal,
+                    Err(error) => Some(self.confine(error).await?),
+                };
                 Ok((Item::Roster(change), refusal))
             }
             Item::CaughtUp => Ok((Item::CaughtUp, None)),
         }
     }
 
-    /// Opens a message. A room that needs a key store which this program lacks must not end the reading of other rooms.
     async fn open_message(&self, message: Received) -> Result<Opened, Error> {
         if !self.has_many_rooms.load(Ordering::Relaxed) {
             return self.sealer.open(message).await;
         }
-        let error = match self.sealer.open(message.clone()).await {
-            Err(error) if error.situation == Situation::KeyStore => error,
-            opened => return opened,
-        };
-        if self.sealer.is_lasting().await? {
-            return Err(error);
+        match self.sealer.open(message.clone()).await {
+            Err(error) => Ok(Opened { message, refusal: Some(self.confine(error).await?), is_plain: false }),
+            opened => opened,
         }
+    }
+
+    /// Turns an error about one of many rooms into a refusal, so that the reading of the other rooms goes on.
+    async fn confine(&self, error: Error) -> Result<Refusal, Error> {
+        let refusal = match error.code {
+            _ if !self.has_many_rooms.load(Ordering::Relaxed) => return Err(error),
+            // The room needs a key store, which this program lacks.
+            _ if error.situation == Situation::KeyStore && !self.sealer.is_lasting().await? => Refusal::KeyPending,
+            // The user has lost the room while the item was on its way.
+            ErrorCode::RoomNotFound | ErrorCode::RoomClosed => Refusal::KeyPending,
+            // The room contradicts a pin or the trust file.
+            ErrorCode::Corrupt if error.key_store_file().is_none() => Refusal::Misbound,
+            _ => return Err(error),
+        };
         tracing::warn!(%error, "the messages of a room cannot be decrypted");
-        Ok(Opened { message, refusal: Some(Refusal::KeyPending), is_plain: false })
+        Ok(refusal)
     }
 
     /// Returns whether a message of an encrypted room was opened since the last [`finish`](Self::finish).

@@ -129,11 +129,6 @@ impl<P: Platform> Source<P> {
         is_gone(error) && self.only_consumer().is_none()
     }
 
-    /// Returns whether decryption has failed because one room of a filter cannot be verified. The others still can.
-    fn is_one_refused_room(&self, error: &Error) -> bool {
-        error.code == ErrorCode::Corrupt && error.key_store_file().is_none() && self.only_consumer().is_none()
-    }
-
     /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
     pub(super) fn wait_out_outages(&self, waits: bool) {
         self.waits_out_outages.store(waits, Ordering::Relaxed);
@@ -297,10 +292,6 @@ impl<P: Platform> Source<P> {
             loop {
                 match open_message(&mut opener, message.clone()).await {
                     Ok(message) => break opened.push(message),
-                    Err(error) if self.is_one_refused_room(&error) => {
-                        tracing::warn!(subject = %message.subject, %error, "a room is refused, so its job is deferred");
-                        break opened.push((Received { body: Bytes::new(), ..message }, Some(Refusal::Misbound)));
-                    }
                     Err(error) => self.pause_or_fail(error).await?,
                 }
             }
