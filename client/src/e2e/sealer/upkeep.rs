@@ -70,7 +70,7 @@ impl<P: Platform> Sealer<P> {
 
         let offer = async {
             let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool = self.client.publish_keys(question()).await?;
+            let pool = self.pool(&before).await?;
             if before.is_settled(&pool) || before.is_behind(&pool) {
                 state.is_ready = before.is_settled(&pool);
                 return Ok(());
@@ -120,7 +120,7 @@ impl<P: Platform> Sealer<P> {
     async fn keys_to_offer(&self, doubt: &Doubt) -> Result<Option<(PublishKeysRequest, Stock)>, Error> {
         loop {
             let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool = self.client.publish_keys(question()).await?;
+            let pool = self.pool(&before).await?;
             if *doubt == Doubt::None && before.is_settled(&pool) {
                 return Ok(None);
             }
@@ -130,6 +130,14 @@ impl<P: Platform> Sealer<P> {
                 Made::ByAnother => {}
             }
         }
+    }
+
+    /// Asks for the device's pool of keys. Its fallback key is replaced only once the waiting letters are read: the
+    /// account keeps one earlier fallback key, and after a restore of the cluster the letters may need that one.
+    async fn pool(&self, account: &Olm) -> Result<PublishKeysResponse, Error> {
+        let pool = self.client.publish_keys(question()).await?;
+        let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
+        Ok(PublishKeysResponse { fallback_used, ..pool })
     }
 
     async fn note_published(&self, stock: &Stock) -> Result<(), Error> {
