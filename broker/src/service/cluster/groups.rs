@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::{
     GroupInfo, GroupMember, ListGroupsResponse, NodeStatus, ReplicaStatus, TransferLeaderRequest,
@@ -10,7 +11,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now};
 
-use crate::service::{Caller, Outcome, Service};
+use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Time for which a group stays where an admin moved it; then it returns to its preferred leader.
 const KEPT_FOR: Duration = Duration::from_secs(600);
@@ -64,6 +65,11 @@ impl<E: Env> Service<E> {
         self.shards().transfer_on_request(group, to, KEPT_FOR).await?;
         self.shards().barrier(group).await?;
         let leader = self.shards().group(group)?.leader().map_or(0, |leader| leader.0);
+        if leader != to.0 {
+            let message =
+                format!("transfer of group {group} to node {to}: the leadership has moved on meanwhile; try again");
+            return Err(Failure::new(ErrorCode::Overloaded, message));
+        }
         tracing::info!(actor = caller.actor(), %group, %to, "leadership moved on request");
         Ok(TransferLeaderResponse { leader, took_us: begun.elapsed().as_micros() as u64 })
     }
