@@ -151,7 +151,7 @@ impl Draw {
         };
         let create = Action::CreateRoom(protection, self.keeping());
         self.steps.push(Step(User::Ada, place, create));
-        for user in self.users[1..].to_owned() {
+        for user in self.users.clone().into_iter().skip(1) {
             if !self.one_in(4) {
                 let admit = Action::Admit(user, self.role());
                 self.steps.push(Step(User::Ada, place, admit));

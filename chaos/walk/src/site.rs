@@ -14,7 +14,7 @@ use unibus_chaos::sim::hub::{Endpoint, LinkTiming};
 use unibus_chaos::sim::runtime::{Handle, SimRuntime};
 use unibus_client::{Client, ClientConfig, Error, ErrorCode};
 use unibus_machine::Limits;
-use unibus_proto::code::Outcome;
+use unibus_proto::code::{Outcome, Retry};
 use unibus_proto::files::Identity;
 use unibus_proto::id::NodeId;
 
@@ -91,8 +91,14 @@ impl Site {
 
     /// Returns whether a fault explains the error of a call that began at this time.
     pub fn explains(&self, error: &Error, began: Duration) -> bool {
-        let is_disturbed = self.faults_end.get().is_some_and(|end| began < end + AFTERMATH);
-        is_disturbed && (error.is_transient() || error.outcome == Outcome::Unknown)
+        // By the code, because a failed upload is never transient.
+        let is_passing = matches!(error.code.retry(), Retry::Safe | Retry::SameId);
+        self.was_disturbed(began) && (is_passing || error.outcome == Outcome::Unknown)
+    }
+
+    /// Returns whether a fault may have had an effect at this time or later.
+    pub fn was_disturbed(&self, time: Duration) -> bool {
+        self.faults_end.get().is_some_and(|end| time < end + AFTERMATH)
     }
 
     /// Waits for the end of all faults, and until the nodes are ready.

@@ -96,7 +96,8 @@ impl World {
                     as u64
             };
             let least = ahead(room.stored(), &|sent| !sent.may_have_expired());
-            let most = ahead(before.stored(), &|sent| !sent.was_gone_at(asked));
+            // Nothing expires in the backlog until the nodes have agreed on the time again.
+            let most = ahead(before.stored(), &|sent| !sent.was_gone_at(asked) || self.site.was_disturbed(asked));
             let is_right = (least..=most).contains(&shown.undelivered) || shown.dead as usize != dead.len();
             ensure!(Counts, is_right, "expected a backlog of {least} to {most} in {shown:?}");
         }

@@ -39,7 +39,9 @@ impl World {
         if !self.has_state(place) {
             return Ok(false);
         }
-        let is_allowed = self.model.role(user, place) >= Some(Role::Member);
+        let takes_grants = self.model.room(place).protection == Protection::Plaintext;
+        let least = if takes_grants && self.model.granted.contains(&user) { Role::Reader } else { Role::Member };
+        let is_allowed = self.model.role(user, place) >= Some(least);
         let state = self.state(user, place).await;
         let key = format!("key{key}");
         let value = self.random.next_u64().to_string();
