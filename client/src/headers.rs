@@ -16,7 +16,7 @@
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::Header;
 
-use crate::{Message, MessageRef, Position, Received};
+use crate::{Error, ErrorCode, Message, MessageRef, Position, Received};
 
 /// The name of the conversation to which a message belongs.
 pub const THREAD: &str = "unibus-thread";
@@ -24,6 +24,7 @@ pub const THREAD: &str = "unibus-thread";
 /// [position](Message::replying_at), and sends its sequence.
 pub const REPLY_TO: &str = "unibus-reply-to";
 /// The sequence of the message in the same room to which this one reacts, in decimal. The body is the reaction.
+/// A publisher accepts a position here too.
 pub const REACTION_TO: &str = "unibus-reaction-to";
 /// The user to whom a message is addressed. All members can still read it.
 pub const TO: &str = "unibus-to";
@@ -43,12 +44,30 @@ impl Message {
         self.in_thread_of(other).header(REPLY_TO, position.to_string())
     }
 
-    /// Replaces a position in the header [`REPLY_TO`] with its sequence, and returns the position.
+    /// The last position in the headers [`REPLY_TO`] and [`REACTION_TO`]. A restore that keeps it keeps the others too.
+    pub(crate) fn reply_position(&self) -> Result<Option<Position>, Error> {
+        let positions = || self.headers.iter().filter_map(position_in);
+        let Some(last) = positions().max_by_key(|position| position.sequence) else { return Ok(None) };
+        if positions().all(|position| position.at(last.sequence) == last) {
+            return Ok(Some(last));
+        }
+        let message = format!(
+            "publish: the headers {REPLY_TO} and {REACTION_TO} have positions of different rooms or histories; publish \
+             a message for each"
+        );
+        Err(Error::new(ErrorCode::Invalid, message))
+    }
+
+    /// Replaces positions with their sequences, and returns the [one to check](Self::reply_position). Invalid positions
+    /// stay, so that [`check`](Self::check) refuses them.
     pub(crate) fn take_reply_position(&mut self) -> Option<Position> {
-        let header = self.headers.iter_mut().find(|header| header.name == REPLY_TO)?;
-        let MessageRef::Position(position) = header.value.parse().ok()? else { return None };
-        header.value = position.sequence.to_string();
-        Some(position)
+        let last = self.reply_position().ok()??;
+        for header in &mut self.headers {
+            if let Some(position) = position_in(header) {
+                header.value = position.sequence.to_string();
+            }
+        }
+        Some(last)
     }
 
     /// Makes the message a reaction to another one of its room, in that message's thread.
@@ -64,6 +83,15 @@ impl Message {
     }
 }
 
+/// The position to which a header refers.
+fn position_in(header: &Header) -> Option<Position> {
+    if header.name != REPLY_TO && header.name != REACTION_TO {
+        return None;
+    }
+    let MessageRef::Position(position) = header.value.parse().ok()? else { return None };
+    Some(position)
+}
+
 impl Received {
     /// The name of the message's conversation.
     pub fn thread(&self) -> Option<&str> {
@@ -77,7 +105,7 @@ impl Received {
 
     /// The message of the same room to which this one reacts.
     pub fn reaction_to(&self) -> Option<Sequence> {
-        self.value_of(REACTION_TO)?.parse().ok().map(Sequence)
+        self.value_of(REACTION_TO)?.parse().ok().map(MessageRef::sequence)
     }
 
     /// The user to whom the message is addressed.

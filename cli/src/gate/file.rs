@@ -9,7 +9,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use http_body_util::BodyExt;
 use serde_json::json;
-use unibus_client::Entry;
+use unibus_client::{Comparison, Entry};
 use unibus_proto::code::ErrorCode;
 
 use super::Gate;
@@ -62,11 +62,12 @@ pub async fn put(
     }
 
     let stored = found.finish_file(&publisher, writer, key.as_ref()).await.map_err(|failure| failure.during(&step))?;
+    let is_this_file = stored.content != Some(Comparison::Different);
     let value = json!({
         "subject": room.as_str(),
         "sequence": Some(stored.first.sequence.0).filter(|sequence| *sequence > 0),
-        "name": name,
-        "size": size,
+        "name": is_this_file.then_some(name),
+        "size": is_this_file.then_some(size),
         "duplicate": stored.first.duplicate,
     });
     Ok(object("file", stored.with_content(value)))
@@ -95,7 +96,7 @@ pub async fn get(
     let found = match room.bus.reader().read_at(place.subject.as_str(), sequence).await {
         Ok(Entry::Message(found)) => found,
         Ok(_) => return Err(none()),
-        Err(error) if error.code == ErrorCode::OutOfRange => return Err(none()),
+        Err(error) if error.code == ErrorCode::OutOfRange && error.cut().is_none() => return Err(none()),
         Err(error) => return Err(error).during(&step).map_err(Problem::from),
     };
     let message = found.into_message().during(&step)?;

@@ -378,6 +378,10 @@ impl Tools {
         if !self.rooms.get(&room).await?.is_stored {
             return Err(Failure::local(format!("{step}: the room is ephemeral and stores no messages")));
         }
+        if let Some(message) = from {
+            // A page may begin at a cut, but the message there is another one.
+            self.bus.client().resolve(&room, message).await.during(&step)?;
+        }
 
         let mut start = from.map_or(PageStart::Last, PageStart::from);
         let mut shown = Vec::new();

@@ -13,7 +13,7 @@ use redb::{
 };
 use ring::digest::{Context, SHA256};
 use tokio::sync::oneshot;
-use unibus_client::{Ack, Comparison, ErrorCode, Message};
+use unibus_client::{Ack, ErrorCode, Message};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
@@ -99,11 +99,7 @@ impl Used {
             voters: 0,
             sent_to: None,
         };
-        (self.first > 0).then(|| Published {
-            first: ack(self.first),
-            last: ack(self.last),
-            content: Some(Comparison::Unknown),
-        })
+        (self.first > 0).then(|| Published { first: ack(self.first), last: ack(self.last), content: None })
     }
 }
 

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, RoomPublisher};
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
@@ -47,6 +48,29 @@ struct Noted {
     is_within_reach: bool,
 }
 
+impl Published {
+    /// Adds the comparison that a duplicate lacks. The messages are duplicates even if that fails.
+    async fn compared(self, publisher: &RoomPublisher, key: &Key, messages: &[Message]) -> Self {
+        if !self.first.duplicate || self.content.is_some() {
+            return self;
+        }
+        let compared = publisher.compare(&[(key.id(publisher), messages.to_vec(), self.first)]).await;
+        Self { content: compared.ok().map(|compared| compared[0]), ..self }
+    }
+
+    /// Returns whether these are the answers to the key's own content. An encrypted room answers other content with
+    /// duplicates too, even while the first batch is incomplete.
+    fn is_outcome_of_key(&self) -> bool {
+        let is_dropped = self.first.duplicate && self.last.duplicate;
+        !is_dropped || self.content.is_some_and(|content| content != Comparison::Different)
+    }
+
+    /// Marks a duplicate that has no comparison.
+    fn or_not_compared(self) -> Self {
+        Self { content: self.content.or(self.first.duplicate.then_some(Comparison::Unknown)), ..self }
+    }
+}
+
 impl Room {
     /// Publishes one or more messages that may have been published under this key before; then it returns the earlier
     /// answers.
@@ -66,15 +90,15 @@ impl Room {
         let publisher = self.writer(ttl).await?.0;
         // The hash of a short secret would betray it.
         let digest = if publisher.likes_many() { 0 } else { digest(&messages) };
-        let send = |kept| self.send_once(key, kept, messages.clone(), ttl);
+        let compare = |published: Published| published.compared(&publisher, key, &messages).boxed();
+        let send = |kept| {
+            let sent = self.send_once(key, kept, messages.clone(), ttl);
+            async move { Ok(compare(sent.await?).await) }
+        };
         let published = self.unless_noted(&publisher, key, digest, send).await?;
-        if !published.first.duplicate {
-            return Ok(published);
-        }
 
-        // The messages are duplicates even if the comparison fails.
-        let compared = publisher.compare(&[(key.id(&publisher), messages, published.first)]).await;
-        Ok(Published { content: Some(compared.map_or(Comparison::Unknown, |compared| compared[0])), ..published })
+        // An outcome from the file is not compared yet.
+        Ok(compare(published).await.or_not_compared())
     }
 
     /// Begins an upload. It needs a publisher of its own, because a shared one may fail during a long upload.
@@ -106,9 +130,18 @@ impl Room {
             let ack = Ack { sequence: file.sequence, duplicate, time_ms: now_ms(), voters: 0, sent_to: None };
             Ok(Published { first: ack, last: ack, content: file.duplicate })
         };
-        match new_key {
-            Some(key) => self.unless_noted(publisher, key, 0, |_| finish).await,
-            None => finish.await,
+        let Some(key) = new_key else { return finish.await };
+
+        let mut has_finished = false;
+        let send = |_| {
+            has_finished = true;
+            finish
+        };
+        let published = self.unless_noted(publisher, key, 0, send).await;
+        match published {
+            // The gate has refused the key, but parts may be stored already.
+            Err(failure) if !has_finished => Err(Failure { happened: Happened::Unknown, ..failure }),
+            published => published.map(Published::or_not_compared),
         }
     }
 
@@ -202,16 +235,16 @@ impl Room {
             keys.note(id, begun, begun_ms).await?;
         }
         let sent = send(PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600))).await;
-        let _ = match (&sent, noted) {
-            (Ok(published), None) => keys.note(id, Used::of(published, digest), begun_ms).await,
-            (Ok(published), Some(_)) => keys.note_durably(id, Used::of(published, digest), begun_ms).await,
+        let outcome = sent.as_ref().ok().filter(|published| published.is_outcome_of_key());
+        let may_be_stored = sent
+            .as_ref()
+            .is_err_and(|failure| failure.happened != Happened::No && failure.code != ErrorCode::IdReused.as_str());
+        let _ = match (outcome, noted) {
+            (Some(published), None) => keys.note(id, Used::of(published, digest), begun_ms).await,
+            (Some(published), Some(_)) => keys.note_durably(id, Used::of(published, digest), begun_ms).await,
             // A note without a time is void.
-            (Err(failure), None)
-                if failure.happened == Happened::No || failure.code == ErrorCode::IdReused.as_str() =>
-            {
-                keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await
-            }
-            (Err(_), _) => Ok(()),
+            (None, None) if !may_be_stored => keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await,
+            (None, _) => Ok(()),
         };
         sent
     }

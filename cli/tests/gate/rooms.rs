@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use redb::{Database, ReadableTable, TableDefinition, TableHandle};
+use unibus_client::proto::files::{Identity, Profile};
+use unibus_client::{Message, Unibus};
 
 use crate::gate::http::{Gate, request};
 use crate::node::{Node, read_until, until};
@@ -512,4 +514,36 @@ fn positions_protect_readers_of_a_gate_that_never_saw_the_earlier_room() {
     let job = gate.post("/rooms/log/consumers/w/fetch", "").json(200)["messages"][0]["position"].clone();
     gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": ["{stale}"]}}"#)).json(410);
     gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": [{job}]}}"#)).json(200);
+}
+
+/// The position of a message in a room that does not exist.
+const FOREIGN: &str = "01010101010101010101010101010101-0-1";
+
+#[test]
+fn other_content_under_its_key_does_not_finish_an_interrupted_batch() {
+    let node = Node::start();
+    node.ok("device add --out laptop.identity && u room create sealed");
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let profile = Profile::load(&node.path().join("config/unibus/profiles/dev.json")).unwrap();
+        let laptop = Identity::load(&node.path().join("laptop.identity")).unwrap();
+        let bus = Unibus::from_identity(laptop, &profile.ca, profile.nodes).await.unwrap().keys_in_memory();
+        // The nodes refuse the second line, which leaves the batch as a killed gate would.
+        let line = |text: &'static str| Message::new(text).header("unibus-gate", "all");
+        let lines = vec![line("a"), line("b").header("unibus-reply-to", FOREIGN), line("c")];
+        bus.publisher("sealed").await.unwrap().send_batch("gate/all/k", lines).await.unwrap_err();
+    });
+    let gate = Gate::start(&node, "");
+    let post = |body: &[u8]| gate.send("POST", "/rooms/sealed?lines", &[("idempotency-key", "k")], body).json(200);
+
+    assert_eq!(post(b"x")["content"], "different");
+    assert_eq!(post(b"x\ny")["content"], "different");
+    let file = gate.send("PUT", "/rooms/sealed/files/f", &[("idempotency-key", "k")], b"x").json(200);
+    assert!(file["content"] == "different" && file["name"].is_null() && file["size"].is_null(), "{file}");
+
+    for is_duplicate in [false, true] {
+        let retry = post(b"a\nb\nc");
+        assert_eq!((&retry["duplicate"], &retry["content"]), (&is_duplicate.into(), &"same".into()));
+        assert_eq!([&retry["sequence"], &retry["last_sequence"]], [1, 3]);
+    }
+    assert_eq!(node.ok("sub sealed --from earliest --until-end --raw"), "abc");
 }

@@ -327,3 +327,27 @@ fn a_repeated_put_does_not_bring_a_removed_schedule_back() {
     assert_eq!((&again["revision"], &again["duplicate"]), (&first["revision"], &true.into()));
     assert_eq!(node.ok("schedule list ops"), "");
 }
+
+#[test]
+fn other_times_under_a_used_key_are_other_content() {
+    let (_node, gate) = start();
+    let times = [
+        "in=1h",
+        "every=1h",
+        "every=2h",
+        "at=2099-01-01T00:00:00Z",
+        "at=2099-01-02T00:00:00Z",
+        "cron=@daily",
+        "cron=@weekly",
+        "cron=@daily&zone=Europe/Berlin",
+    ];
+    for first in times {
+        let put = |when: &str| {
+            gate.send("PUT", &format!("/rooms/ops/schedules/s?{when}"), &[("idempotency-key", first)], b"x").json(200)
+        };
+        put(first);
+        for second in times {
+            assert_eq!(put(second)["content"], if second == first { "same" } else { "different" }, "{first} {second}");
+        }
+    }
+}

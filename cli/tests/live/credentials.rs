@@ -180,3 +180,21 @@ fn the_sdk_signs_in_with_a_printed_bundle() {
     let error = runtime.block_on(Unibus::from_credentials(&credentials)).err().unwrap();
     assert!(error.code == ErrorCode::Forbidden && error.message.contains("credential bundle"), "{error}");
 }
+
+/// Released clients tell a revocation from a missing right by these phrases.
+#[test]
+fn nodes_keep_their_phrases_for_a_revoked_user() {
+    let node = Node::start();
+    node.ok("room create jobs.in");
+    let credentials = Credentials::from_bundle(&node.ok("service new bob --room jobs.in --out -")).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let bus = runtime.block_on(Unibus::from_credentials(&credentials)).unwrap();
+
+    node.ok("user revoke bob --yes");
+
+    let call = runtime.block_on(bus.room("jobs.in")).unwrap_err();
+    let sign_in = runtime.block_on(Unibus::from_credentials(&credentials)).err().unwrap();
+    for (error, phrase) in [(call, "user bob is revoked"), (sign_in, "sign-in: user bob is revoked")] {
+        assert!(error.code == ErrorCode::Forbidden && error.message.contains(phrase), "{error}");
+    }
+}

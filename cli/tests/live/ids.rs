@@ -123,3 +123,16 @@ fn a_waiting_message_is_not_replaced_under_an_id_that_the_room_does_not_remember
     assert!(said.code == Some(1) && said.err.contains("still waiting"), "{said:?}");
     assert!(node.ok("schedule list plain --bodies").contains("first"));
 }
+
+#[test]
+fn two_users_delay_messages_under_the_same_id() {
+    let node = Node::start();
+    node.ok("room create plain --plaintext && u service new bob --room plain");
+
+    node.ok(
+        "pub plain first --in 1h --id a && UNIBUS_CREDENTIALS_FILE=bob.credentials u pub plain second --in 1h --id a",
+    );
+
+    let listed = node.ok("schedule list plain --bodies");
+    assert!(listed.contains("first") && listed.contains("second"), "{listed}");
+}

@@ -2,9 +2,13 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use unibus_client::ErrorCode;
+use unibus_proto::code::Outcome;
 
-use crate::dev::{Dev, SHARDS};
+use super::bus::connect;
+use crate::dev::{Dev, SHARDS, until};
+use crate::node::Node;
 
 fn last_position(dev: &Dev, room: &str) -> String {
     let printed = dev.ok(&format!("unibusctl sub {room} --last 1 --until-end --json"));
@@ -23,6 +27,25 @@ fn restore(dev: Dev, backup: &str, number: u32) -> Dev {
     dev
 }
 
+/// The answer of the MCP tool `history`. The server's input stays open until it has answered.
+fn mcp_history(dev: &Dev, id: &str) -> String {
+    let params = json!({ "name": "history", "arguments": { "id": id } });
+    let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params });
+    let host = format!("echo '{call}'; until [ -s answer ]; do sleep 0.05; done");
+    dev.ok(&format!("rm -f answer; ({host}) | (unibusctl mcp || echo failed) > answer; cat answer"))
+}
+
+/// The body with which a new gate answers a request.
+fn gate_get(dev: &Dev, path: &str) -> String {
+    dev.file("gate.toml", "listen = \"127.0.0.1:0\"\n");
+    dev.ok(&format!(
+        r#"token=$(unibusctl gate token reader --subscribe '>'); : > gate.log
+        unibusctl gate > gate.log 2>&1 & trap "kill $!; wait" EXIT
+        until address=$(grep -om1 'http://127[0-9.:]*' gate.log); do kill -0 $! || exit 1; sleep 0.05; done
+        curl -s --noproxy '*' -H "Authorization: Bearer $token" "$address{path}""#
+    ))
+}
+
 #[test]
 fn a_lost_position_skips_nothing_and_gets_no_reply() {
     let dev = Dev::single();
@@ -38,7 +61,21 @@ fn a_lost_position_skips_nothing_and_gets_no_reply() {
     for start in [format!("--after {kept}"), format!("--after {lost}"), format!("--from {lost}")] {
         assert_eq!(dev.ok(&format!("unibusctl sub log {start} --until-end --lines")), "1\n2\n3\n", "{start}");
     }
-    for command in ["explain log ", "room erase log --yes ", "pub log late --id answer-2 --header unibus-reply-to:"] {
+    for (position, is_lost) in [(&kept, false), (&first_lost, true), (&lost, true)] {
+        let said = dev.fails(&format!("unibusctl sub log --from {position} --until-end"), &[0]);
+        assert_eq!(said.matches("was restored").count(), usize::from(is_lost), "{said}");
+        let history = mcp_history(&dev, &format!("log/{position}"));
+        assert!(history.contains(if is_lost { "was restored" } else { "kept" }), "{history}");
+        let file = gate_get(&dev, &format!("/rooms/log/files/{position}"));
+        assert!(file.contains(if is_lost { "OUT_OF_RANGE" } else { "no file" }), "{file}");
+    }
+    for command in [
+        "explain log ",
+        "room erase log --yes ",
+        "pub log +1 --header unibus-reaction-to:",
+        "pub log late --in 1h --header unibus-reply-to:",
+        "pub log late --id answer-2 --header unibus-reply-to:",
+    ] {
         for position in [&first_lost, &lost] {
             let said = dev.fails(&format!("unibusctl {command}{position}"), &[1]);
             assert!(said.contains("OUT_OF_RANGE") && said.contains("restore"), "{command}: {said}");
@@ -97,4 +134,47 @@ fn commands_take_a_position_only_in_its_own_room() {
     }
     assert_eq!(dev.read("log"), "2\n");
     assert_eq!(dev.ok("unibusctl consume log w --count 1 -- printenv UNIBUS_POSITION").trim(), current);
+}
+
+#[test]
+fn readers_get_the_sequences_of_reactions_and_delayed_replies() {
+    let dev = Dev::single();
+    let [own, other] = ["log", "other"].map(|room| {
+        dev.ok(&format!("unibusctl room create {room} && unibusctl pub {room} question"));
+        last_position(&dev, room)
+    });
+
+    for (text, delay) in [("now", ""), ("later", "--in 1ms")] {
+        let publish = format!("unibusctl pub log {text} {delay} -H unibus-reply-to:{own} -H unibus-reaction-to:");
+        assert!(dev.fails(&format!("{publish}{other}"), &[1]).contains("different rooms"));
+        dev.ok(&format!("{publish}{own}"));
+        until("it is published", || dev.read("log").ends_with(text));
+        let read = dev.ok("unibusctl sub log --last 1 --until-end --json");
+        assert_eq!(read.matches(r#""value":"1""#).count(), 2, "{read}");
+    }
+}
+
+#[test]
+fn a_refused_upload_stores_no_part_or_says_so() {
+    let node = Node::start();
+    node.ok("room create log");
+    let foreign = format!("{}-0-1", "01".repeat(16));
+    let content = vec![0; 300_000];
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let bus = connect(&node).await;
+        for (name, code) in [("unibus-reply-to", ErrorCode::OutOfRange), ("", ErrorCode::Invalid)] {
+            let publisher = bus.publisher("log").await.unwrap();
+            let head = bus.room("log").await.unwrap().head;
+            let mut early = bus.begin_file(&publisher, "f").await.unwrap().header(name, &foreign);
+            for error in [early.write(&content).await.unwrap_err(), early.finish().await.unwrap_err()] {
+                assert_eq!((error.code, error.outcome), (code, Outcome::None), "{error}");
+            }
+            assert_eq!(bus.room("log").await.unwrap().head, head);
+
+            let mut late = bus.begin_file(&publisher, "f").await.unwrap();
+            late.write(&content).await.unwrap();
+            let error = late.header(name, &foreign).finish().await.unwrap_err();
+            assert_eq!((error.code, error.outcome), (code, Outcome::Unknown), "{error}");
+        }
+    });
 }

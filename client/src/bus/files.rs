@@ -28,7 +28,7 @@ const READ_BYTES: usize = 256 << 10;
 pub struct StoredFile {
     /// The sequence of the message that names the file. Together with the room it identifies the file.
     pub sequence: Sequence,
-    /// The size of the file in bytes.
+    /// The size of the given content in bytes, also if it was dropped as a duplicate.
     pub size: u64,
     /// Set if the room knew the file's [id](Unibus::begin_file_with_id), so that `sequence` is that of the first file.
     pub duplicate: Option<Comparison>,
@@ -41,6 +41,8 @@ pub struct FileWriter<'a, P: Platform = TokioPlatform> {
     publisher: &'a RoomPublisher<P>,
     parts: BlobWriter,
     headers: Vec<Header>,
+    /// True once the first write or the end of the upload has checked the headers.
+    has_begun: bool,
     id: Option<FileId>,
 }
 
@@ -196,7 +198,7 @@ impl<P: Platform> Unibus<P> {
         let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
-        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), id: None })
+        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), has_begun: false, id: None })
     }
 
     /// Like [`begin_file`](Self::begin_file), but if the room remembers the id, the writer sends nothing. It only hashes
@@ -281,7 +283,8 @@ impl<P: Platform> Unibus<P> {
 }
 
 impl<P: Platform> FileWriter<'_, P> {
-    /// Adds a header to the message that names the file.
+    /// Adds a header to the message that names the file. Add it before the first write, which checks the headers
+    /// before any part is stored.
     ///
     /// See the example of [`Unibus::begin_file_with_id`].
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
@@ -323,6 +326,7 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.begin().await?;
         if let Some(id) = &mut self.id {
             id.content.update(bytes);
             id.size += bytes.len() as u64;
@@ -332,6 +336,17 @@ impl<P: Platform> FileWriter<'_, P> {
         }
         let written = self.parts.write(bytes).await;
         self.upload.explain(written).await
+    }
+
+    /// Refuses bad headers before the first part can push out older messages.
+    async fn begin(&mut self) -> Result<(), Error> {
+        if !self.has_begun {
+            let message = file_message(&Blob::default(), self.headers.clone());
+            message.check()?;
+            Box::pin(self.upload.client.check_reply(self.publisher.publisher.room_id(), &message)).await?;
+            self.has_begun = true;
+        }
+        Ok(())
     }
 
     /// Waits until all parts are stored, and publishes the message that names the file. The error is `QUOTA_EXCEEDED`
@@ -388,7 +403,11 @@ impl<P: Platform> FileWriter<'_, P> {
             Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
             None => publisher.send(message).await,
         };
-        let ack = upload.explain(sent).await?;
+        let ack = upload.explain(sent).await.map_err(|error| Error {
+            message: format!("{}; the file's parts were stored, and may have pushed out older messages", error.message),
+            outcome: Outcome::Unknown,
+            ..error
+        })?;
 
         // The message may have waited out a restore.
         upload.check_unrestored().await.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?;
@@ -424,7 +443,8 @@ impl<P: Platform> FileWriter<'_, P> {
 
     /// Waits until all parts are stored. Fails after a restore, and if the room's retention has deleted the first part
     /// meanwhile or is certain to delete it when the file's message is stored.
-    async fn stored(self) -> Result<(Message, Blob, Room), Error> {
+    async fn stored(mut self) -> Result<(Message, Blob, Room), Error> {
+        self.begin().await?;
         let finished = self.parts.finish().await;
         let blob = self.upload.explain(finished).await?;
         let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
@@ -434,10 +454,15 @@ impl<P: Platform> FileWriter<'_, P> {
         // A user who may only publish cannot look the room up.
         let room = room.unwrap_or_default();
         check_kept(&blob, floor_after_message(&room, &blob))?;
-        let mut message = Message::of_blob(&blob);
-        message.headers.extend(self.headers);
-        Ok((message, blob, room))
+        Ok((file_message(&blob, self.headers), blob, room))
     }
+}
+
+/// The message that names a file, with its sender's headers.
+fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
+    let mut message = Message::of_blob(blob);
+    message.headers.extend(headers);
+    message
 }
 
 /// Returns a lower bound of the room's floor once the message of a file is stored behind its parts.

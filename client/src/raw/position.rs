@@ -7,7 +7,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 
-use crate::{Client, Error, ErrorCode, Platform, Received, RoomKey};
+use crate::{Client, Error, ErrorCode, Message, Platform, Received, RoomKey};
 
 /// The place of a stored message. Save its text, and parse that to [resume](crate::Subscribe::after) a subscription.
 ///
@@ -149,6 +149,20 @@ impl<P: Platform> Client<P> {
             self.check_position(&self.room(room).await?, position).await?;
         }
         Ok(message.sequence())
+    }
+
+    /// Checks the position to which a message for `room` replies, before that message is published.
+    pub(crate) async fn check_reply(&self, room: RoomId, reply: &Message) -> Result<(), Error> {
+        let Some(position) = reply.reply_position()? else { return Ok(()) };
+        if position.room_id != room {
+            let message = format!("reply to message {}: its position is of another room", position.sequence);
+            return Err(Error::new(ErrorCode::OutOfRange, message).into_lost_message());
+        }
+        match self.cut_before(position).await {
+            // A guest may publish, but cannot ask for the cut.
+            Err(Error { code: ErrorCode::Forbidden | ErrorCode::RoomNotFound, .. }) => Ok(()),
+            cut => cut?.map_or(Ok(()), |cut| Err(Error::of_lost_message(position.sequence, cut))),
+        }
     }
 
     /// Fails unless the entry at a position is the one that `room` has at that sequence.

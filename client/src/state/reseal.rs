@@ -77,7 +77,6 @@ impl<P: Platform> RoomState<P> {
             (Some(Times::AfterMs(_)), Some(due_ms)) => When::at(due_ms),
             _ => when,
         };
-        let write = self.schedule(&schedule.name, when, body);
-        schedule.headers().iter().fold(write, |write, header| write.header(&header.name, &header.value))
+        self.schedule(&schedule.name, when, body).stored_headers(schedule.headers())
     }
 }

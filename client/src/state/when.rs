@@ -93,6 +93,17 @@ impl When {
     }
 }
 
+/// The times as a repeated put gives them. That leaves out what may depend on the moment of the put: the length of a
+/// delay, and the offsets of a zone.
+pub(super) fn comparable(timetable: &Timetable) -> String {
+    match &timetable.times {
+        None | Some(Times::AfterMs(_)) => "after".into(),
+        Some(Times::AtMs(time_ms)) => format!("at {time_ms}"),
+        Some(Times::EveryMs(period_ms)) => format!("every {period_ms}"),
+        Some(Times::Calendar(Calendar { zone, expression, .. })) => format!("cron {zone} {expression}"),
+    }
+}
+
 /// The offsets of a zone from the day before `now_ms` on.
 fn offsets(name: &str, now_ms: u64) -> Result<Vec<ZoneOffset>, Error> {
     if name == "UTC" {

@@ -11,7 +11,7 @@ use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
 };
 
-use super::when::millis;
+use super::when::{comparable, millis};
 use super::{RoomState, StateError, When};
 use crate::e2e::Rank;
 use crate::e2e::digest::{Digester, hash_of};
@@ -23,6 +23,8 @@ pub struct Write<P: Platform = TokioPlatform> {
     state: RoomState<P>,
     request: WriteStateRequest,
     terms: StateTerms,
+    /// The caller's headers, which join the terms once their positions are checked.
+    headers: Vec<Header>,
     /// `None` deletes the entry.
     body: Option<Bytes>,
     ttl: Option<Duration>,
@@ -46,7 +48,7 @@ impl<P: Platform> Write<P> {
         let room_id = state.inner.room.to_bytes();
         let request =
             WriteStateRequest { room_id, kind: kind.into(), name: name.into(), ..WriteStateRequest::default() };
-        Self { state, request, terms: StateTerms::default(), body, ttl: None }
+        Self { state, request, terms: StateTerms::default(), headers: Vec::new(), body, ttl: None }
     }
 
     pub(super) fn at(mut self, when: When) -> Self {
@@ -77,20 +79,36 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Adds a header to the messages of a schedule.
+    /// Keeps the headers of a stored schedule as they are.
+    pub(super) fn stored_headers(mut self, headers: &[Header]) -> Self {
+        self.terms.headers = headers.to_vec();
+        self
+    }
+
+    /// Adds a header to the messages of a schedule. The put checks the position of a [reply](crate::headers::REPLY_TO).
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.terms.headers.push(Header { name: name.into(), value: value.into() });
+        self.headers.push(Header { name: name.into(), value: value.into() });
         self
     }
 
     /// Puts a schedule only if the room does not remember this id, which it does even after the schedule has fired or was
     /// removed. The ids of schedules are separate from those of published messages. Needs feature level 13.
     ///
-    /// The nodes compare the name, the headers and the body, but not the times. In a plaintext room, other content fails
-    /// with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
+    /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. In a plaintext
+    /// room, other content fails with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
     pub fn id(mut self, id: impl Into<MessageId>) -> Self {
         self.request.id = Some(id.into().0);
         self
+    }
+
+    /// Checks the positions in the headers, and replaces them with sequences. A later restore that keeps the schedule also
+    /// keeps the messages before it.
+    async fn prepare_headers(&mut self) -> Result<(), Error> {
+        let mut message = Message { headers: std::mem::take(&mut self.headers), body: Bytes::new() };
+        Box::pin(self.state.inner.client.check_reply(self.state.room_id(), &message)).await?;
+        message.take_reply_position();
+        self.terms.headers.extend(message.headers);
+        Ok(())
     }
 
     /// Adds the digest of the content to the write's id, and checks that no node would ignore the id.
@@ -103,7 +121,8 @@ impl<P: Platform> Write<P> {
         }
         let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
-        let hash = hash_of(&[self.request.name.clone().into(), message]);
+        let times = self.terms.timetable.as_ref().map(comparable).unwrap_or_default();
+        let hash = hash_of(&[self.request.name.clone().into(), times.into(), message]);
         self.request.id = Some(digester.attach(MessageId(id), &hash).0);
         Ok(())
     }
@@ -126,6 +145,7 @@ impl<P: Platform> Write<P> {
                 format!("{name:?}: its time to live is 0; give a longer one, or none"),
             ));
         }
+        self.prepare_headers().await?;
         self.terms.ttl_ms = self.ttl.map_or(0, millis);
         if self.request.kind() == StateKind::Schedule {
             // No occurrence from before this time fires, even if the nodes' agreed time is behind.

@@ -149,6 +149,7 @@ fn told(
     out: Output,
 ) -> Result<()> {
     let file = file.map(|path| path.display().to_string());
+    let is_this_file = duplicate != Some(Comparison::Different);
     out.either(
         "blob",
         || {
@@ -156,8 +157,8 @@ fn told(
                 "id": id.to_string(),
                 "subject": id.subject.as_str(),
                 "sequence": id.sequence.sequence().0,
-                "name": name,
-                "size": size,
+                "name": is_this_file.then_some(name),
+                "size": is_this_file.then_some(size),
                 "file": file,
                 "content": duplicate.map(Comparison::as_str),
             })

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::future::pending;
 use std::time::Duration;
 
-use unibus_client::{Item, MessageRef, Messages, SubscribeOptions};
+use unibus_client::{Client, Error, Item, MessageRef, Messages, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 
@@ -47,7 +47,9 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
             (.., Some(StartAt::Message(MessageRef::Position(position)))) => subscribe.from_position(position),
             _ => subscribe.start(range.start),
         };
-        Ok::<_, Failure>((range, subscribe.await.during(&step)?))
+        let messages = subscribe.await.during(&step)?;
+        warn_of_lost_start(&client, args, out).await.during(&step)?;
+        Ok::<_, Failure>((range, messages))
     };
     let (range, messages) = tokio::select! {
         opened = Box::pin(opening) => opened.map_err(|failure| name_range(failure, args))?,
@@ -91,6 +93,17 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         }
         (Ok(()), None) => Ok(()),
     }
+}
+
+/// Warns if `--from` names the first message that a restore has lost. A subscription reports only cuts before its start.
+async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
+    let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
+    match client.resolve(subject, first).await {
+        Err(error) if error.cut() == Some(first.sequence()) => out.warn_of_cut(&error.message),
+        Err(error) if error.cut().is_none() => return Err(error),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// A reader that closes the output early is no failure.

@@ -59,7 +59,7 @@ impl Message {
                 ));
             }
         }
-        Ok(())
+        self.reply_position().map(drop)
     }
 
     /// The largest number of bytes that it takes in a request.

@@ -1,10 +1,10 @@
 //! `consumer dead move`: publishes dead messages to another room, and acknowledges them where they were.
 
-use unibus_client::{Client, DeadLetter, Error, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
+use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{DeadMessage, Header, RoomPolicy};
+use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
 
 use super::dead::{chosen_messages, letters, named, reason, without_content};
 use crate::commands::messages::origin::Origin;
@@ -98,30 +98,38 @@ impl<'a> Mover<'a> {
             return Err(Failure::of_code(ErrorCode::Corrupt, why)
                 .remedy(format!("unibusctl explain {subject} {}", dead.sequence)));
         }
-        let mut message = found.message;
-        if let Some(file) = self.bus.file_of(&message)? {
-            message.body = self.copy_file(file).await?.body;
-        }
-        let key = format!("dead/{}/{name}/{}/{}", message.room_id, dead.sequence, dead.failed_ms);
+        let file = self.bus.file_of(&found.message)?;
+        let key = format!("dead/{}/{name}/{}/{}", found.message.room_id, dead.sequence, dead.failed_ms);
+        let key = (dead.failed_ms > 0).then_some(key.as_str());
         let reason = Header { name: REASON.into(), value: reason(dead) };
-        let (message, _) = MOVED.add(message, subject.as_str(), Some(reason));
-        if dead.failed_ms == 0 {
-            return self.publisher.send(message).await.map(drop).map_err(Failure::from);
-        }
-        match self.publisher.send_once(&key, PRODUCER_LIFETIME, vec![message]).await {
-            // An earlier run has published it, and the parts of a file had other places then.
-            Err(Error { code: ErrorCode::IdReused, .. }) => Ok(()),
-            sent => sent.map(drop).map_err(Failure::from),
+        let (message, _) = MOVED.add(found.message, subject.as_str(), Some(reason));
+        match (file, key) {
+            (Some(file), _) => self.copy_file(file, message.headers, key).await,
+            (None, Some(key)) => Ok(self.publisher.send_once(key, PRODUCER_LIFETIME, vec![message]).await.map(drop)?),
+            (None, None) => Ok(self.publisher.send(message).await.map(drop)?),
         }
     }
 
-    /// Stores the parts of a file in the other room, and returns the message that names the copy.
-    async fn copy_file(&self, mut reader: FileReader) -> std::result::Result<Message, Error> {
-        let mut writer = self.bus.begin_file(&self.publisher, reader.name()).await?;
+    /// Stores a file in the other room, unless that room knows the key.
+    async fn copy_file(&self, mut reader: FileReader, mut headers: Vec<Header>, key: Option<&str>) -> Result<()> {
+        let Self { bus, publisher, .. } = self;
+        let writer = match key {
+            Some(key) => bus.begin_file_with_id(publisher, reader.name(), publisher.id_of_key(key)).await?,
+            None => bus.begin_file(publisher, reader.name()).await?,
+        };
+        if writer.is_duplicate() {
+            return Ok(());
+        }
+
+        // The writer adds the header that marks a file.
+        let marks = Message::of_blob(&Blob::default()).headers;
+        headers.retain(|header| !marks.contains(header));
+        let mut writer = headers.into_iter().fold(writer, |writer, header| writer.header(header.name, header.value));
         writer.expect_size(reader.size())?;
         while let Some(part) = reader.next().await? {
             writer.write(&part).await?;
         }
-        writer.into_message().await
+        Box::pin(writer.finish()).await?;
+        Ok(())
     }
 }
