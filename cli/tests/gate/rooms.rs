@@ -537,6 +537,7 @@ fn other_content_under_its_key_does_not_finish_an_interrupted_batch() {
 
     assert_eq!(post(b"x")["content"], "different");
     assert_eq!(post(b"x\ny")["content"], "different");
+    assert_eq!(post(b"x\ny\nz")["content"], "different");
     let file = gate.send("PUT", "/rooms/sealed/files/f", &[("idempotency-key", "k")], b"x").json(200);
     assert!(file["content"] == "different" && file["name"].is_null() && file["size"].is_null(), "{file}");
 

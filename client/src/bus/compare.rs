@@ -2,7 +2,7 @@
 //! same key. Otherwise this device reads the first one.
 
 use std::ops::Range;
-use std::slice;
+use std::{iter, slice};
 
 use ring::digest;
 use unibus_machine::BATCH_IDS_LEVEL;
@@ -59,6 +59,30 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(comparisons)
     }
 
+    /// Returns answers that drop a batch if an interrupted one under its id began with other messages. Without a digest
+    /// under the same key, the nodes would append the end of this batch to the beginning of that one.
+    pub(super) async fn drop_other_batch(
+        &self,
+        id: &MessageId,
+        messages: &[Message],
+    ) -> Result<Option<Vec<Ack>>, Error> {
+        if self.seals.sealer().is_none() || messages.is_empty() {
+            return Ok(None);
+        }
+        let found = self.find_ids(vec![id.in_batch(0, messages.len())]).await?.pop().unwrap_or_default();
+        let stored = listed(&found, messages.len());
+        let is_undecided = Comparison::of(found.content()) == Comparison::Unknown && stored.len() < messages.len();
+        let Some(&last) = stored.last().filter(|_| is_undecided) else { return Ok(None) };
+        if StoredMessages::new(self, stored.len()).compare(stored.clone(), messages).await? != Comparison::Different {
+            return Ok(None);
+        }
+
+        let time_ms = self.client.node_time_ms().await?;
+        let duplicate =
+            |sequence| Ack { sequence: Sequence(sequence), duplicate: true, time_ms, voters: 0, sent_to: None };
+        Ok(Some(stored.into_iter().chain(iter::repeat(last)).take(messages.len()).map(duplicate).collect()))
+    }
+
     /// Looks ids up. The answer is empty if the cluster is too old for that.
     async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         if !self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
@@ -108,9 +132,10 @@ pub(super) fn hash_of_file(name: &str, headers: &[Header], content: digest::Cont
 
 /// The sequences of the first `count` messages under an id, as far as they are known.
 fn sequences(found: &FoundId, first: &Ack, count: usize) -> Vec<u64> {
-    if found.runs.is_empty() {
-        return vec![first.sequence.0];
-    }
+    if found.runs.is_empty() { vec![first.sequence.0] } else { listed(found, count) }
+}
+
+fn listed(found: &FoundId, count: usize) -> Vec<u64> {
     let runs = found.runs.iter().map(|run| run.first_sequence..run.first_sequence.saturating_add(run.count.into()));
     runs.flatten().take(count).collect()
 }

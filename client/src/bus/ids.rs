@@ -88,6 +88,9 @@ impl<P: Platform> RoomPublisher<P> {
 
         let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
             let id = self.seals.digester(&self.publisher).await.attach(id, &hash_of(&messages));
+            if let Some(dropped) = Box::pin(self.drop_other_batch(&id, &messages)).await? {
+                return Ok(dropped);
+            }
             (0..size).map(|index| id.in_batch(index, size)).collect()
         } else if let Some(producer) = id.producer().filter(|_| self.seals.sealer().is_none())
             && self.client.answered(self.room(), producer).await? > 0
