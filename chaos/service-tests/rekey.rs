@@ -92,7 +92,7 @@ fn p6_a_replaced_key_opens_nothing_any_more_on_any_node() {
         }
         let roster = ReadRosterRequest { room: Some(by_subject("ops.sealed")), ..ReadRosterRequest::default() };
         let epochs = alice.service.read_roster(&alice.caller, roster).await.unwrap().bumps.len();
-        assert_eq!(epochs, 1, "nobody seals with keys that the stolen machine has");
+        assert_eq!(epochs, 2, "one epoch leaves the stolen machine out, and one follows the new device list");
 
         // Repeated, as after a lost answer, and after a revocation: the old key stays invalid.
         rekey(&alice, asked).await.unwrap();

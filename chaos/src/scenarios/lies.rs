@@ -66,6 +66,8 @@ struct Scene<'a> {
     sealer: Sealer<Liar>,
     bob: Client<SimPlatform>,
     bobs: Sealer<SimPlatform>,
+    /// Bob's outdated device list.
+    first_devices: GetDeviceListResponse,
     mallory: Identity,
     dir: &'a Path,
 }
@@ -77,9 +79,16 @@ impl<'a> Scene<'a> {
         honest.add_user(&bob.public_card(), UserRole::Member).await?;
         let subject: Subject = "team.secrets".parse().expect("a subject");
         honest.create_room_with(&subject, with_letters()).await?;
-        honest.add_member(&subject, &bob.handle, RoomRole::Member).await?;
         let load = run.load();
         let bob = load.connect(&run.platform(620), &bob, None).await;
+
+        // Bob gets a second device before joining, so that the room stays in its first epoch.
+        let first_devices = honest.device_list(&bob.identity().handle).await?;
+        let mut random = Random::stream(1, "laptop", 0);
+        let laptop = bob.identity().add_device(load.cluster, 1, |bytes| random.fill(bytes), |_| ());
+        bob.add_device(&laptop.expect("the first device has the user key")).await?;
+        honest.add_member(&subject, &bob.identity().handle, RoomRole::Member).await?;
+
         let bobs = Sealer::new(bob.clone(), &dir.join("bob"));
         bobs.resolve(&subject).await?;
         let liar = Liar::new(run.platform(621));
@@ -90,7 +99,7 @@ impl<'a> Scene<'a> {
         // Mallory uses bob's handle.
         let name = bob.identity().handle.clone();
         let mallory = Identity::generate(name, DeviceKind::Service, 1, |buffer| random.fill(buffer));
-        let scene = Self { run, subject, liar, alice, sealer, bob, bobs, mallory, dir };
+        let scene = Self { run, subject, liar, alice, sealer, bob, bobs, first_devices, mallory, dir };
         scene.say(&scene.sealer, "to bob").await?;
         Ok(scene)
     }
@@ -173,11 +182,7 @@ impl<'a> Scene<'a> {
     /// Lies that contradict what alice's device has already seen.
     async fn about_the_past(&self) -> Result<(), Violation> {
         let failed = |error: Error| broken(format!("without a lie: {error}"));
-        let handle = &self.bob.identity().handle;
-        let before = self.alice.device_list(handle).await.map_err(failed)?;
-        let mut random = Random::stream(1, "laptop", 0);
-        let laptop = self.bob.identity().add_device(self.alice.cluster_id(), 1, |bytes| random.fill(bytes), |_| ());
-        self.bob.add_device(&laptop.expect("the first device has the user key")).await.map_err(failed)?;
+        let before = self.first_devices.clone();
         self.say(&self.stranger("alice"), "to both devices of bob").await.map_err(failed)?;
         self.liar.tell("GetDeviceList", move |answer: &mut GetDeviceListResponse| {
             if answer.device_list.as_ref().is_some_and(|list| owner(list) == "bob") {
