@@ -55,7 +55,7 @@ struct Arguments {
     #[arg(long, requires = "one")]
     json: bool,
     /// Number of seeds to walk.
-    #[arg(long, default_value_t = 100, conflicts_with = "one")]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "one")]
     seeds: u64,
     /// First seed.
     #[arg(long, default_value_t = 0, conflicts_with = "one")]
