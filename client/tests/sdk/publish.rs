@@ -434,6 +434,16 @@ async fn a_producer_is_opened_by_log_time_where_the_nodes_clocks_differ_from_it(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lost_first_answer_is_retried_although_the_opening_time_came_from_a_clock_far_ahead() {
+    let cluster = Cluster::new();
+    cluster.lock().log_ms = Some(cluster.now_ms() - 7_200_000);
+    let publisher = publisher(&cluster).await;
+    cluster.lock().node(1).publish_faults.push_back(Fault::BreakAfter);
+    assert_eq!(publisher.send("a").await.unwrap().sequence.0, 1);
+    assert_eq!(cluster.bodies(), ["a"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_publisher_that_was_silent_for_long_goes_on_whatever_happens_to_its_first_message() {
     let cluster = Cluster::new();
     let publisher = publisher(&cluster).await;

@@ -56,6 +56,8 @@ pub(super) struct Actor<P: Platform> {
     producer: Producer,
     /// Set when number 1 is first sent, by the nodes' clocks.
     opened_ms: Option<u64>,
+    /// The time at which number 1 was first sent, by this machine's monotonic clock.
+    first_sent: Duration,
     patience: Duration,
     window: Window,
     inbox: Inbox,
@@ -100,6 +102,7 @@ impl<P: Platform> Actor<P> {
             window: Window::new(producer.first),
             producer,
             opened_ms: None,
+            first_sent: Duration::ZERO,
             patience,
             inbox,
             inbox_open: true,
@@ -196,7 +199,9 @@ impl<P: Platform> Actor<P> {
 
     /// Sets the time at which the producer opens, `ms` by the nodes' clocks.
     fn stamp(&mut self, ms: u64) -> u64 {
-        self.opened_ms = Some(ms);
+        if self.opened_ms.replace(ms).is_none() {
+            self.first_sent = self.core.platform.now_with_suspensions();
+        }
         self.note(|point| point.opened_ms = ms);
         ms
     }
@@ -391,8 +396,11 @@ impl<P: Platform> Actor<P> {
     /// message.
     fn stamp_again(&mut self, error: Error, time_ms: u64) {
         let kept_ms = self.producer.kept.unwrap_or(PRODUCER_LIFETIME).as_millis() as u64;
+        // An opening time in the future came from a wrong clock, and says nothing about the producer's age.
+        let elapsed = self.core.platform.now_with_suspensions().saturating_sub(self.first_sent);
+        let age_ms = |opened_ms: u64| time_ms.checked_sub(opened_ms).unwrap_or(elapsed.as_millis() as u64);
         // For as long as nodes would remember the producer, a refusal as unknown means that no attempt was stored.
-        let is_certain = |opened_ms: u64| !self.window.is_doubtful() || time_ms.abs_diff(opened_ms) < kept_ms;
+        let is_certain = |opened_ms: u64| !self.window.is_doubtful() || age_ms(opened_ms) < kept_ms;
         if self.stamps == STAMPS_MAX || !self.opened_ms.is_some_and(is_certain) {
             return self.fail(error);
         }
