@@ -122,7 +122,7 @@ pub enum ConsumerCommand {
         rooms: SubjectFilter,
         /// The consumer
         name: ConsumerName,
-        /// Where delivery restarts: a sequence number, a position, a time such as `14:00` or `15m` (15 minutes ago),
+        /// New start of deliveries: a sequence number, a position, a time such as `14:00` or `15m` (15 minutes ago),
         /// `earliest` (the oldest stored message) or `latest` (new messages only)
         #[arg(long, value_name = "SEQ|TIME|earliest|latest", value_parser = place::any)]
         to: Place,

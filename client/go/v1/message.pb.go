@@ -379,7 +379,7 @@ func (x *ContentDigest) GetValue() uint64 {
 	return 0
 }
 
-// What a room remembers of a message id.
+// The stored record of a message id.
 type FoundId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sequences of its messages in order, as far as 64 runs reach; empty if the id is unknown.

@@ -239,7 +239,8 @@ impl<P: Platform> RoomPublisher<P> {
         for _ in 0..ATTEMPTS_MAX {
             let publisher = self.keyed(producer, kept).go_on().opened_within(PRODUCER_LIFETIME).open().await?;
             if let Some(seen) = publisher.last_before() {
-                let (sequence, time_ms) = (seen.sequence, seen.time_ms);
+                let sequence = seen.sequence;
+                let time_ms = seen.time_ms;
                 return Ok(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });
             }
             match self.seals.send(&publisher, message.clone()).await {

@@ -4839,7 +4839,7 @@ pub struct ContentDigest {
     #[prost(fixed64, tag = "2")]
     pub value: u64,
 }
-/// What a room remembers of a message id.
+/// The stored record of a message id.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FoundId {
     /// The sequences of its messages in order, as far as 64 runs reach; empty if the id is unknown.

@@ -100,7 +100,8 @@ pub(crate) fn item_of(
     ephemeral: bool,
     user: &mut Arc<str>,
 ) -> Result<Option<Item>, Error> {
-    let (sequence, time_ms) = (Sequence(delivery.sequence), delivery.time_ms);
+    let sequence = Sequence(delivery.sequence);
+    let time_ms = delivery.time_ms;
     match delivery.entry {
         Some(delivery::Entry::Message(message)) => {
             set_user(user, message.user.as_bytes());
