@@ -56,3 +56,22 @@ fn a_backup_lacks_what_was_deleted_and_a_wait_names_the_node_that_is_down() {
     assert_eq!(files_with(&dev, "dev/n1 dev/n2", "secret-removed"), "");
     until("the node wipes by itself", || files_with(&dev, "dev/n3", "secret-removed").is_empty());
 }
+
+#[test]
+fn the_values_and_schedules_of_a_removed_room_leave_the_files() {
+    let dev = Dev::start();
+    dev.ok("unibusctl room create config --plaintext");
+    dev.ok("unibusctl kv put config db secret-replaced; unibusctl kv put config db secret-current");
+    dev.ok("unibusctl kv put config api secret-deleted; unibusctl kv delete config api");
+    dev.ok("unibusctl schedule put config report secret-scheduled --every 24h");
+    // A backup causes a checkpoint, which writes the values to a tree.
+    dev.ok("unibusctl backup create saved");
+    let secrets = ["secret-replaced", "secret-current", "secret-deleted", "secret-scheduled"];
+    for secret in secrets {
+        assert!(files_with(&dev, "dev", secret).contains("/tree-"), "{secret}");
+    }
+
+    dev.ok("unibusctl room remove config --yes --wait");
+
+    assert_eq!(secrets.map(|secret| files_with(&dev, "dev", secret)), [""; 4]);
+}

@@ -32,10 +32,13 @@ use crate::tree::{DAMAGED, Tree, TreeWrite, Trees};
 mod file;
 mod marker;
 mod open;
+mod renewal;
 #[cfg(test)]
 mod tests;
 
 pub use marker::Marker;
+pub(crate) use renewal::RenewalStep;
+use renewal::{Successor, Wear};
 
 /// File that exists from the moment when most nodes have another state until this node has theirs.
 const DISOWNED: &str = "disowned";
@@ -52,6 +55,8 @@ const OPEN_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 const PAGE_ROWS: usize = 1024;
 /// Interval between checks of the free space while a snapshot waits for it.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
+/// Bytes of disk space that a byte of rows may need.
+const SPACE_FACTOR: u64 = 3;
 /// Space that a checkpoint leaves free beside what it writes, since a tree that runs out of space during a
 /// write is lost. Most of its space is allocated in advance ([`Tree::reserve`]), so groups with less log
 /// between checkpoints need to leave only that much.
@@ -91,11 +96,26 @@ pub struct Current<E: Env> {
     marker: Marker,
     /// The files of the last snapshot whose rows the tree still has.
     pub(crate) unchanged: UnchangedFiles,
+    wear: Wear,
+    /// The new tree of a running renewal.
+    successor: Option<Successor<E>>,
+    /// The highest number that a tree has had.
+    last_number: u64,
 }
 
 type TreeOf<E> = <<E as Env>::Trees as Trees>::Tree;
 
 impl<E: Env> Current<E> {
+    fn new(number: u64, tree: TreeOf<E>, marker: Marker, wear: Wear) -> Self {
+        Self { number, tree, marker, unchanged: UnchangedFiles::default(), wear, successor: None, last_number: number }
+    }
+
+    /// Takes the number for a new tree. Numbers are not reused, since an abandoned tree may still be closing.
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
     /// The checkpoint of the tree.
     pub fn marker(&self) -> &Marker {
         &self.marker
@@ -149,6 +169,7 @@ impl<E: Env> Checkpoints<E> {
         let changed = rows.iter().map(|(key, value)| (key.clone(), value.cloned()));
         home.put(&current.tree, changed, &marker).await.map_err(|why| home.failed(why))?;
         current.marker = marker;
+        Box::pin(self.note_saved(current, rows)).await;
         Ok(())
     }
 
@@ -168,9 +189,10 @@ impl<E: Env> Checkpoints<E> {
         marker: Marker,
         rows: Option<RowPages<E>>,
     ) -> Result<(), StoreError> {
-        let rebuilt = Box::pin(self.home.build(current.number + 1, marker, rows)).await?;
+        self.remove_unused(current).await?;
+        let rebuilt = Box::pin(self.home.build(current.next_number(), marker, rows)).await?;
         // Other writers may have filled the disk meanwhile, and only the checkpoint file is missing.
-        while let Err(error) = self.home.name(&rebuilt).await {
+        while let Err(error) = self.home.name(rebuilt.number, &rebuilt.marker).await {
             self.home.wait_if_full(error).await?;
         }
         let old = std::mem::replace(current, rebuilt);
@@ -209,9 +231,13 @@ impl<E: Env> Home<E> {
         CheckedRows::new(Arc::new(tree.clone()), self.seal.clone())
     }
 
+    async fn measure_space(&self) -> Result<u64, StoreError> {
+        self.env.disk().free_bytes(&self.dir).await.map_err(io_at("measure the space of", &self.dir))
+    }
+
     async fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
-        let need = 3 * bytes + self.free_bytes;
-        let free = self.env.disk().free_bytes(&self.dir).await.map_err(io_at("measure the space of", &self.dir))?;
+        let need = SPACE_FACTOR * bytes + self.free_bytes;
+        let free = self.measure_space().await?;
         if free >= need {
             return Ok(());
         }
@@ -275,12 +301,12 @@ impl<E: Env> Home<E> {
         }
         let marker = Marker { sum, ..marker };
         self.put(&tree, std::iter::empty(), &marker).await.map_err(|why| self.failed(why))?;
-        Ok(Current { number, tree, marker, unchanged: UnchangedFiles::default() })
+        Ok(Current::new(number, tree, marker, Wear::default()))
     }
 
     /// Makes a new tree the current one.
-    async fn name(&self, new: &Current<E>) -> Result<(), StoreError> {
-        let named = (new.number, new.marker.name(), &new.marker);
+    async fn name(&self, number: u64, marker: &Marker) -> Result<(), StoreError> {
+        let named = (number, marker.name(), marker);
         file::write(&self.env, &self.dir, self.owner, named, &Overlay::default()).await
     }
 

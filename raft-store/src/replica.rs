@@ -26,10 +26,12 @@ use crate::tables::{StateHash, Tables};
 use crate::types::{Entry, Payload, ProposalReply, SnapshotMeta, StoredMembership};
 use crate::wal::GroupLog;
 use crate::watched::{WatchReceiverOf, Watched};
+pub(crate) use renewal::Renewer;
 pub(crate) use rewrite::Copier;
 use state::State;
 
 mod checkpoint;
+mod renewal;
 mod rewrite;
 mod state;
 

@@ -19,7 +19,7 @@ use crate::identity::{Agreed, Identity, WAL_DIR};
 use crate::log::LogStore;
 use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
-use crate::replica::{CheckpointTurn, Copier, LogSynced, Replica, log_synced};
+use crate::replica::{CheckpointTurn, Copier, LogSynced, Renewer, Replica, log_synced};
 use crate::segment::FileOwner;
 use crate::space::Space;
 use crate::state::StateMachine;
@@ -127,8 +127,13 @@ impl<E: Env> Store<E> {
         spawn::<E>(scrub::renew(renewed, opening.repair.clone(), stop.subscribe()));
         let trimmed = groups.values().cloned().collect();
         spawn::<E>(trim::run(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
+        let renewer = Arc::new(Renewer::new(opening.space.clone()));
+        for group in groups.values() {
+            spawn::<E>(renewer.clone().tend(group.0.replica.clone(), stop.subscribe()));
+        }
+        let dir = opening.config.dir.clone();
         let wiped = groups.values().cloned().collect();
-        spawn::<E>(wipe::run(opening.env.clone(), opening.config.dir.clone(), wal.clone(), wiped, stop.subscribe()));
+        spawn::<E>(wipe::run(opening.env.clone(), dir, wal.clone(), wiped, renewer, stop.subscribe()));
         let Opening { faults, space, waits, repair, .. } = opening;
         let (serving, running) = (RwLock::default(), Mutex::new(true));
         Ok(Self(Arc::new(Shared { groups, wal, faults, space, waits, repair, witness, stop, serving, running })))

@@ -61,7 +61,7 @@ impl RowSum {
         self
     }
 
-    fn subtract(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn subtract(&mut self, key: &[u8], value: &[u8]) {
         self.hash.subtract_row(key, value);
         self.rows -= 1;
         self.bytes -= (key.len() + value.len()) as u64;
@@ -140,6 +140,11 @@ impl Tables {
         };
         self.cache().adopt(overlay);
         shared
+    }
+
+    /// Continues over another tree that has the same rows.
+    pub(crate) fn move_to(&mut self, tree: CheckedRows) {
+        self.tree = tree;
     }
 
     fn change(&mut self, key: Bytes, value: Option<Bytes>) {

@@ -2,7 +2,7 @@
 //! other tree is discarded.
 
 use super::file::{self, CheckpointFile};
-use super::{Current, DISOWNED, Home, MARKER_KEY, Marker, OPENING, TREE, TreeOf};
+use super::{Current, DISOWNED, Home, MARKER_KEY, Marker, OPENING, TREE, TreeOf, Wear};
 use crate::env::{Disk, Env};
 use crate::error::{StoreError, io_at};
 use crate::tree::DAMAGED;
@@ -94,7 +94,7 @@ impl<E: Env> Home<E> {
         } else if found != newest {
             return discard("its marker matches neither the newest checkpoint nor the previous one");
         }
-        let current = Current { number: file.tree, tree, marker: file.marker, unchanged: Default::default() };
+        let current = Current::new(file.tree, tree, file.marker, Wear::UNKNOWN);
         if current.marker.sum.bytes <= self.config.check_bytes {
             self.verify(&current.tree, &current.marker).await.or_else(discard)?;
         }
@@ -113,12 +113,12 @@ impl<E: Env> Home<E> {
         }
         let number = trees.last().map_or(1, |last| last + 1);
         let blank = Box::pin(self.build(number, Marker::default(), None)).await?;
-        self.name(&blank).await?;
+        self.name(number, &blank.marker).await?;
         Ok(blank)
     }
 
-    /// Removes trees that a rebuild left behind.
-    async fn remove_others(&self, number: u64) -> Result<(), StoreError> {
+    /// Removes trees that a rebuild or a renewal left behind.
+    pub(super) async fn remove_others(&self, number: u64) -> Result<(), StoreError> {
         for other in self.trees().await?.into_iter().filter(|other| *other != number) {
             self.remove_tree(other).await?;
         }

@@ -11,6 +11,8 @@ use crate::tree::{LogTree, LogTrees, SledTrees, TreeRead, TreeRow};
 use crate::types::{SnapshotMeta, StoredMembership, log_id};
 use unibus_machine::Rows;
 
+mod renewal;
+
 const OWNER: FileOwner = FileOwner { cluster: ClusterId([7; 16]), group: GroupId(1) };
 const CONFIG: TreeConfig = TreeConfig { cache_bytes: 1 << 20, check_bytes: u64::MAX };
 

@@ -69,18 +69,21 @@ impl<E: Env> Replica<E> {
         // The holder of this turn waits only for the disk, never for a tree that another task holds.
         let _turn = self.turn.lock().await;
         self.segments.sync().await.map_err(io_at("sync segments in", self.segments.dir()))?;
-        if let Err(error) = Box::pin(self.checkpoints.save(&mut current, marker, &overlay)).await {
-            if matches!(error, StoreError::Tables { .. }) {
-                self.damage.report(error.to_string());
-            }
-            return Err(error);
-        }
+        let saved = Box::pin(self.checkpoints.save(&mut current, marker, &overlay)).await;
+        saved.inspect_err(|error| self.note_damage(error))?;
         drop(overlay);
         *self.sealed() = None;
         let left = self.write().machine.rows_mut().written();
         drop(left);
         self.checkpointed.update(|index| *index = current.marker().index().unwrap_or(0));
         Ok(current)
+    }
+
+    /// Stops the node if `error` says that the tree cannot be trusted.
+    pub(super) fn note_damage(&self, error: &StoreError) {
+        if matches!(error, StoreError::Tables { .. }) {
+            self.damage.report(error.to_string());
+        }
     }
 
     /// Seals the overlay, unless one is sealed already or nothing was applied since.

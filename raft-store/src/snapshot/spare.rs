@@ -88,6 +88,18 @@ impl<E: Env> Snapshots<E> {
         Ok(found)
     }
 
+    /// True if the directory has files of rows that no snapshot from `index` on lists. If it has none, they stay removed
+    /// after a power cut.
+    pub(crate) async fn has_rows_before(&self, index: u64) -> Result<bool, StoreError> {
+        let _changing = self.changing.lock().await;
+        let names = self.env.disk().list(&self.dir).await.map_err(io_at("list", &self.dir))?;
+        self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
+        let listed = self.listed();
+        let newer = listed.iter().filter(|data| data.index() >= Some(index));
+        let needed: BTreeSet<_> = newer.flat_map(|data| &data.rows).map(|(file, _)| file.name()).collect();
+        Ok(names.iter().any(|name| name.ends_with(files::ROWS_SUFFIX) && !needed.contains(name)))
+    }
+
     /// Deletes the older snapshot when there is no space to write another one. The log still begins after the
     /// older one and continues from the newer one. The caller must hold the lock on changes.
     pub(super) async fn make_space(&self) {

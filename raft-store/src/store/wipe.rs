@@ -2,21 +2,25 @@
 //!
 //! The deleted bytes are then still in the replaced segment files, which snapshots keep, and in the files of the
 //! write-ahead log. All groups share that log, so every group builds a snapshot and purges its log up to the point at
-//! which the wipe began here. A file in the group's directory then records the wipe, so that a node which stops halfway
-//! begins again.
+//! which the wipe began here. Deleted values of keys, locks and schedules are also in the rows of older snapshots, and in
+//! the tree. The tree comes last, since its renewal needs space, which the other steps free. A file in the group's
+//! directory then records the wipe, so that a node which stops halfway begins again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
+use unibus_proto::id::GroupId;
 
 use super::group_dir;
-use crate::env::{Disk, DiskFile, Env, Instant, OpenMode, WatchReceiver, now, pause, sleep, write_whole};
+use crate::env::{Disk, DiskFile, Env, Instant, InstantOf, OpenMode, WatchReceiver, now, pause, sleep, write_whole};
 use crate::error::{StoreError, io_at};
 use crate::group::Group;
 use crate::mutants;
+use crate::replica::Renewer;
 use crate::space::SpaceLevel;
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
@@ -32,6 +36,8 @@ const POLL: Duration = Duration::from_millis(200);
 const FOLLOW: Duration = Duration::from_secs(1);
 /// Requests after which a follower's purge counts as stuck. The second one normally succeeds, and ten take two seconds.
 const PURGE_REQUESTS_MAX: u32 = 10;
+/// Delay before another attempt to remove deleted values. The usual obstacle is a full disk.
+const VALUES_RETRY: Duration = Duration::from_secs(5);
 /// Longest pause after a wipe. It is as long as the wipe was, so that wipes take at most half of the time.
 const REST_MAX: Duration = Duration::from_secs(30);
 
@@ -56,20 +62,24 @@ pub(super) async fn run<E: Env>(
     dir: PathBuf,
     wal: Wal<E>,
     groups: Vec<Group<E>>,
+    renewer: Arc<Renewer<E>>,
     mut stop: WatchReceiverOf<E, bool>,
 ) {
-    let wiper = Wiper { env, dir, wal, groups };
+    let mut wiper = Wiper { env, dir, wal, groups, renewer, unfinished: BTreeMap::new() };
     let work = async {
         loop {
             pause::<E>(PERIOD).await;
             let due = wiper.due();
-            if due.is_empty() {
+            if due.is_empty() && wiper.unfinished.is_empty() {
                 continue;
             }
             let began = now::<E>();
-            if let Err(error) = Box::pin(wiper.wipe(&due)).await {
+            if !due.is_empty()
+                && let Err(error) = Box::pin(wiper.remove_messages(&due)).await
+            {
                 tracing::warn!(%error, "cannot remove the files that hold deleted messages; it will be tried again");
             }
+            Box::pin(wiper.finish_all()).await;
             sleep::<E>(began.elapsed().min(REST_MAX)).await;
         }
     };
@@ -85,16 +95,27 @@ struct Wiper<E: Env> {
     dir: PathBuf,
     wal: Wal<E>,
     groups: Vec<Group<E>>,
+    renewer: Arc<Renewer<E>>,
+    unfinished: BTreeMap<GroupId, Unfinished<E>>,
+}
+
+/// A wipe that has removed the messages of a shard, but not yet the values. It does not hold up later wipes.
+struct Unfinished<E: Env> {
+    number: u64,
+    /// An applied index at which the rows no longer have the values.
+    index: u64,
+    failed_at: Option<InstantOf<E>>,
 }
 
 impl<E: Env> Wiper<E> {
-    /// The shards whose segments are rewritten for a wipe that is not complete here, each with that wipe's number.
+    /// The shards whose segments are rewritten for a wipe whose messages are still here, each with that wipe's number.
     fn due(&self) -> Vec<(Group<E>, u64)> {
         let done = self.groups.iter().map(|group| (group.clone(), group.view(|machine| machine.wipes().done)));
-        done.filter(|(group, done)| *done > group.wiped()).collect()
+        let reached = |group: &Group<E>| self.unfinished.get(&group.id()).map_or(group.wiped(), |wipe| wipe.number);
+        done.filter(|(group, done)| *done > reached(group)).collect()
     }
 
-    async fn wipe(&self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
+    async fn remove_messages(&mut self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
         let generation = self.leave_log_files().await?;
         let ends: Vec<_> = self.groups.iter().map(|group| (group, last_index(group))).collect();
         sleep::<E>(FOLLOW).await;
@@ -107,12 +128,45 @@ impl<E: Env> Wiper<E> {
 
         for (group, end) in ends {
             let Some((_, number)) = due.iter().find(|(due, _)| due.id() == group.id()) else { continue };
-            Box::pin(remove_segments(group, end.unwrap_or(0))).await?;
-            record(&self.env, &group_dir(&self.dir, group.id()), *number).await?;
-            group.0.wiped.store(*number, Ordering::Relaxed);
-            tracing::info!(group = %group.id(), wipe = number, "deleted messages are gone from this node's files");
+            let index = end.unwrap_or(0).min(group.applied_index());
+            Box::pin(remove_segments(group, index)).await?;
+            self.unfinished.insert(group.id(), Unfinished { number: *number, index, failed_at: None });
         }
         Ok(())
+    }
+
+    /// Tries each unfinished wipe once.
+    async fn finish_all(&mut self) {
+        for group in &self.groups {
+            let Some(mut wipe) = self.unfinished.remove(&group.id()) else { continue };
+            if wipe.failed_at.is_none_or(|at| at.elapsed() >= VALUES_RETRY) {
+                match self.finish(group, &wipe).await {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(error) => {
+                        tracing::warn!(group = %group.id(), %error, "cannot complete a wipe; it will be tried again");
+                        wipe.failed_at = Some(now::<E>());
+                    }
+                }
+            }
+            self.unfinished.insert(group.id(), wipe);
+        }
+    }
+
+    /// Removes the deleted values, and records the wipe. Returns false while a running backup keeps some of them.
+    async fn finish(&self, group: &Group<E>, wipe: &Unfinished<E>) -> Result<bool, StoreError> {
+        let replica = &group.0.replica;
+        if group.view(|machine| machine.has_had_values()) {
+            snapshot_from(group, wipe.index).await?;
+            if replica.snapshots.has_rows_before(wipe.index).await? {
+                return Ok(false);
+            }
+            self.renewer.wipe(replica).await?;
+        }
+        record(&self.env, &group_dir(&self.dir, group.id()), wipe.number).await?;
+        group.0.wiped.store(wipe.number, Ordering::Relaxed);
+        tracing::info!(group = %group.id(), wipe = wipe.number, "deleted messages are gone from this node's files");
+        Ok(true)
     }
 
     /// Lets the log continue in a new file, and returns the generation of that file.
@@ -182,9 +236,8 @@ async fn snapshot_from<E: Env>(group: &Group<E>, index: u64) -> Result<(), Store
 }
 
 /// Waits until the segment files are gone that were dropped or replaced before `index`. A running backup keeps them.
-async fn remove_segments<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
+async fn remove_segments<E: Env>(group: &Group<E>, mut index: u64) -> Result<(), StoreError> {
     let snapshots = &group.0.replica.snapshots;
-    let mut index = index.min(group.applied_index());
     let mut left: Option<BTreeSet<u64>> = None;
     loop {
         snapshot_from(group, index).await?;

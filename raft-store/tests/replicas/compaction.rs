@@ -5,12 +5,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use unibus_machine::WIPES_LEVEL;
+use prost::Message;
+use unibus_machine::{FEATURE_LEVEL, STATE_LEVEL, WIPES_LEVEL};
 use unibus_proto::id::NodeId;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{FeatureLevel, MessageErase, RoomPurge, SegmentSealed, WipeBegin};
+use unibus_proto::log::{
+    FeatureLevel, MessageErase, Proposal, RoomPurge, SegmentSealed, StateTick, StateWrite, WipeBegin,
+};
+use unibus_proto::v1::{StateContent, StateKind, StateTerms, WriteStateRequest};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::sleep;
+use unibus_raft_store::testing::FREE_BYTES_FILE;
 
 use crate::common::{Person, publish, room_id};
 use crate::replicas::lab::{Hub, Lab, LabEnv, SHARD, eventually};
@@ -198,4 +203,118 @@ async fn a_node_whose_old_file_is_damaged_and_gone_elsewhere_fetches_the_new_one
     lab.start(away).await;
     compacted(&lab, away).await;
     assert_eq!(lab.timeline(away, room_id(QUIET)).await, before);
+}
+
+/// Sets a key of the quiet room, or deletes it. Returns the index of the entry.
+async fn write_key(lab: &Lab, name: &str, value: Option<&'static str>, ttl_ms: u64) -> u64 {
+    let terms = Some(StateTerms { ttl_ms, ..Default::default() });
+    let request = WriteStateRequest {
+        room_id: room_id(QUIET).to_bytes(),
+        kind: StateKind::Key.into(),
+        name: name.into(),
+        content: value.map(|value| StateContent { terms, body: value.into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let device_id = Person::new("ada").device().to_bytes();
+    let write = StateWrite { request: Some(request), user: "ada".into(), device_id, ..Default::default() };
+    lab.propose(SHARD, Command::StateWrite(write)).await.index
+}
+
+/// Three nodes whose trees and snapshots have three values.
+async fn with_values() -> Lab {
+    let lab = mixed().await;
+    lab.propose(SHARD, Command::FeatureLevel(FeatureLevel { level: STATE_LEVEL })).await;
+    write_key(&lab, "replaced", Some("<old value>"), 0).await;
+    write_key(&lab, "deleted", Some("<old value>"), 0).await;
+    let index = write_key(&lab, "expired", Some("<old value>"), 60_000).await;
+    lab.agree(SHARD, index).await;
+    for node in 1..=3 {
+        lab.nodes[&node].group(SHARD).snapshot().await.expect("a snapshot");
+        assert_ne!(files_with(&lab.dir_of(node).join("groups/s1/tree-1"), "<old value>"), [] as [PathBuf; 0]);
+    }
+    lab
+}
+
+/// Replaces one value and deletes one. Two hours later, the third has expired, and the history has none of them.
+async fn outdate_values(lab: &Lab) {
+    write_key(lab, "replaced", Some("<new value>"), 0).await;
+    write_key(lab, "deleted", None, 0).await;
+    let leader = lab.nodes[&lab.leader(SHARD).await].group(SHARD);
+    let at_ms = leader.view(|machine| machine.log_time()) + 2 * 3_600_000;
+    let tick = Command::StateTick(StateTick { log_ms: at_ms, ..Default::default() });
+    leader.propose(Proposal { at_ms, command: Some(tick) }.encode_to_vec().into()).await.expect("committed");
+}
+
+async fn assert_values_wiped(lab: &Lab, node: u64) {
+    wiped(lab, node).await;
+    assert_eq!(files_with(&lab.dir_of(node), "<old value>"), [] as [PathBuf; 0]);
+    let group = lab.nodes[&node].group(SHARD);
+    let entries = group.view(|machine| machine.state_page(room_id(QUIET), StateKind::Key, "", "")).entries;
+    let values: Vec<_> = entries.into_iter().filter_map(|entry| Some(entry.content?.body)).collect();
+    assert_eq!(values, ["<new value>"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_values_leave_every_file_also_after_a_restart() {
+    let mut lab = with_values().await;
+    outdate_values(&lab).await;
+    lab.agree(SHARD, seal(&lab).await).await;
+    let restarted = follower(&lab).await;
+    lab.nodes[&restarted].group(SHARD).snapshot().await.expect("a snapshot");
+    lab.kill(restarted).await;
+    lab.start(restarted).await;
+
+    begin_wipe(&lab).await;
+
+    for node in 1..=3 {
+        assert_values_wiped(&lab, node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wipe_waits_for_a_backup_that_has_old_values() {
+    let lab = with_values().await;
+    let node = follower(&lab).await;
+    let group = lab.nodes[&node].group(SHARD);
+    let env = LabEnv::new(Hub::default().join(NodeId(9)), 0);
+    let backup = group.export(&env).await.expect("a snapshot");
+    outdate_values(&lab).await;
+
+    begin_wipe(&lab).await;
+    wiped(&lab, node % 3 + 1).await;
+    sleep::<LabEnv>(Duration::from_secs(2)).await;
+
+    assert_eq!(group.wiped(), 0);
+    backup.end().await;
+    assert_values_wiped(&lab, node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_space_for_a_new_tree_frees_purged_messages_and_completes_the_wipe_later() {
+    let lab = with_values().await;
+    let node = follower(&lab).await;
+    let free_bytes = lab.dir_of(node).join("groups/s1").join(FREE_BYTES_FILE);
+    fs::write(&free_bytes, lab.config.space.reserve_bytes.to_string()).expect("written");
+    outdate_values(&lab).await;
+    purge_busy(&lab).await;
+
+    begin_wipe(&lab).await;
+    eventually("the messages are gone", || files_with(&lab.dir_of(node), "<busy>").is_empty().then_some(())).await;
+    sleep::<LabEnv>(Duration::from_secs(2)).await;
+
+    assert_eq!(lab.nodes[&node].group(SHARD).wiped(), 0);
+    fs::remove_file(free_bytes).expect("removed");
+    assert_values_wiped(&lab, node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_schedules_a_wipe_for_the_values_that_older_nodes_have_left() {
+    let lab = with_values().await;
+    let needs_wipe = || lab.nodes[&1].group(SHARD).view(|machine| machine.needs_wipe(u64::MAX));
+    assert!(!needs_wipe());
+
+    let raised = lab.propose(SHARD, Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL })).await;
+    lab.agree(SHARD, raised.index).await;
+
+    assert!(needs_wipe());
 }

@@ -73,7 +73,11 @@ impl<E: Env> Service<E> {
         };
         check_manages(user, &access)?;
         self.enable_level("wiping deleted messages", WIPES_LEVEL).await?;
-        if access.row.floor < access.row.purged_below {
+
+        // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.
+        let shard = self.shards().group(access.shard)?;
+        let awaits_values = access.row.closed_ms > 0 && shard.view(|machine| machine.has_values(access.room));
+        if awaits_values || access.row.floor < access.row.purged_below {
             return Ok(BeginWipeResponse { wipe: None });
         }
         let number = self.shards().begin_wipe(access.shard).await?;

@@ -2,18 +2,20 @@
 //!
 //! It begins by cutting the open segment. The leader then rewrites every earlier file that has deleted entries, and
 //! records that it is done. The rest happens on each node by itself: it removes the replaced files, and the files of
-//! its log.
+//! its log, and renews the files of its tables.
 
 use std::time::Duration;
 
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::WIPE_DELAY_MAX;
 use unibus_proto::log::WipeDone;
-use unibus_proto::row::Wipes;
+use unibus_proto::row::{GroupRow, Wipes};
 use unibus_proto::v1::Reject;
 
 use super::{check_level, erase, rewrite};
 use crate::apply::Machine;
 use crate::fields::{invalid, require};
+use crate::key::{ordinal, range_of_room};
 use crate::room::retention::shorter;
 use crate::room::timeline;
 use crate::rows::Rows;
@@ -23,6 +25,8 @@ use crate::step::{CommandReply, Step, done};
 const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
 /// Such wipes begin at multiples of this time in all shards, so that a node replaces its log once for all of them.
 const INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(DELAY_MIN).as_millis() as u64;
+/// Feature level from which the wipes of all nodes cover the values of keys, locks and schedules.
+const VALUES_LEVEL: u32 = 13;
 
 /// Records that something is deleted at a log time, which may be in the future.
 pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
@@ -39,6 +43,17 @@ pub(crate) fn note_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
         step.group.segment_expires_ms = shorter(step.group.segment_expires_ms, expires_ms);
         note_deletion(step, expires_ms);
     }
+}
+
+/// Schedules a wipe for the values that earlier wipes have left, if the shard is about to reach [`VALUES_LEVEL`].
+pub(crate) fn note_level<R: Rows>(step: &mut Step<'_, R>, level: u32) {
+    if step.group.feature_level < VALUES_LEVEL && level >= VALUES_LEVEL && has_had_values(&step.group) {
+        note_deletion(step, step.now());
+    }
+}
+
+fn has_had_values(group: &GroupRow) -> bool {
+    group.state.is_some_and(|state| state.revision > 0)
 }
 
 /// Begins a wipe, unless the newest one covers all deletions.
@@ -88,6 +103,18 @@ impl<R: Rows> Machine<R> {
     /// The state of the wipes (shard).
     pub fn wipes(&self) -> Wipes {
         self.group_row().wipes.unwrap_or_default()
+    }
+
+    /// True if any room has ever had keys, locks or schedules (shard).
+    pub fn has_had_values(&self) -> bool {
+        has_had_values(&self.group_row())
+    }
+
+    /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks
+    /// (shard).
+    pub fn has_values(&self, room: RoomId) -> bool {
+        let ranges = [ordinal::ENTRY, ordinal::CHANGE].map(|kind| range_of_room(kind, room));
+        ranges.iter().any(|(from, to)| !self.rows.scan(from, to, 1).is_empty())
     }
 
     /// True if something was deleted by this log time that no wipe covers yet (shard).

@@ -84,6 +84,7 @@ pub(crate) fn raise_level<R: Rows>(step: &mut Step<'_, R>, raise: FeatureLevel) 
         require(raise.level >= KEYRINGS_LEVEL, || {
             invalid(format!("FeatureLevel in group {}: it belongs to meta", step.id))
         })?;
+        wipe::note_level(step, raise.level);
         let knew_wipes = step.knows_wipes();
         step.group.feature_level = step.group.feature_level.max(raise.level);
         if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {

@@ -527,3 +527,20 @@ fn a_removed_room_leaves_no_state() {
     }
     assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] < 70));
 }
+
+#[test]
+fn a_removed_room_has_values_until_its_last_tick_which_needs_another_wipe() {
+    let mut scene = Scene::new();
+    // The removal deletes all keys, but only a part of their history.
+    for number in 0..700 {
+        scene.log.apply_unchecked(scene.command(&scene.bob, put(&number.to_string(), "secret")));
+    }
+    scene.log.roster(&scene.alice, ROOM, |event| event.set_op(RosterOp::Close));
+    scene.log.answer(Command::WipeBegin(Default::default()));
+    assert!(scene.log.machine.has_values(room_id(ROOM)));
+
+    scene.log.pass(SECOND);
+
+    assert!(!scene.log.machine.has_values(room_id(ROOM)));
+    assert!(scene.log.machine.needs_wipe(scene.log.at_ms));
+}
