@@ -42,17 +42,24 @@ pub fn now_ms() -> u64 {
     SimClock::default().now_ms()
 }
 
-/// The hosts of one network. A host's disk outlives its processes.
+/// The hosts of one network. A host's disk and clock outlive its processes.
 pub struct Hosts {
     hub: Arc<Hub>,
     disks: BTreeMap<NodeId, SimDisk>,
+    clocks: BTreeMap<NodeId, SimClock>,
     processes: BTreeMap<NodeId, Domain>,
     starts: u64,
 }
 
 impl Hosts {
     pub fn new() -> Self {
-        Self { hub: Hub::new(seed()), disks: BTreeMap::new(), processes: BTreeMap::new(), starts: 0 }
+        Self {
+            hub: Hub::new(seed()),
+            disks: BTreeMap::new(),
+            clocks: BTreeMap::new(),
+            processes: BTreeMap::new(),
+            starts: 0,
+        }
     }
 
     pub fn firewall(&self) -> Arc<Firewall> {
@@ -64,13 +71,17 @@ impl Hosts {
         self.disks.values()
     }
 
+    pub fn clock(&self, id: NodeId) -> &SimClock {
+        &self.clocks[&id]
+    }
+
     /// Connects a host to the network, and returns the environment for a new process on it.
     pub fn env(&mut self, id: NodeId) -> SimEnv {
         self.starts += 1;
         self.hub.start(Endpoint::node(id));
         let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(seed(), id.0, Path::new(DATA_DIR)));
         let rng = SimRng::stream(seed(), "process", self.starts);
-        SimEnv::new(SimNet::new(self.hub.clone(), id), disk.clone(), SimClock::default(), rng)
+        SimEnv::new(SimNet::new(self.hub.clone(), id), disk.clone(), self.clocks.entry(id).or_default().clone(), rng)
     }
 
     /// Starts a node in a new process on its host.

@@ -131,8 +131,8 @@ func (s *State) awaitTurn(
 	if refusal.Outcome == v1.WriteOutcome_WRITE_OUTCOME_LOCKS_PAUSED {
 		pause := time.Duration(refusal.PausedMs) * time.Millisecond
 		sleep(ctx, min(pause, left()))
-		const problem = "%s: the cluster was restored, and grants no locks for up to %v, since earlier holders may " +
-			"still be running"
+		const problem = "%s is not granted for up to %v: the cluster was restored or the room was created again, " +
+			"and an earlier holder may still be running"
 		return fault.New(fault.LockHeld, problem, what, pause)
 	} else if refusal.Outcome != v1.WriteOutcome_WRITE_OUTCOME_CONDITION_FAILED {
 		return unexpected(refusal)

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::log::{RoomActivate, RoomCreate, RoomForget, RoomReserve, proposal::Command, reply::Reply};
@@ -47,6 +48,7 @@ impl<E: Env> Service<E> {
             Ok((_, other)) => return Err(unexpected("room create", &other)),
             // A late repetition: the room was removed meanwhile, and must not stay reserved.
             Err(failure) if failure.code == ErrorCode::RoomClosed => {
+                self.shards().barrier(shard).await?;
                 self.forget_room(room, shard).await?;
                 return Err(failure);
             }
@@ -57,11 +59,18 @@ impl<E: Env> Service<E> {
         Ok(created)
     }
 
-    /// Deletes a removed room from the directory, which frees its subject.
+    /// Deletes a removed room from the directory, which frees its subject. All shards first pause the locks that were
+    /// held in the room. This node must have applied the removal.
     pub(super) async fn forget_room(&self, room: RoomId, shard: GroupId) -> Outcome<()> {
+        if let Some(orphaned) = self.shards().group(shard)?.view(|machine| machine.orphaned_locks(room)) {
+            let pause_locks = |shard| self.shards().propose(shard, Command::LocksOrphaned(orphaned.clone()));
+            let pauses: Vec<_> = self.shards().ids().filter(|group| !group.is_meta()).map(pause_locks).collect();
+            try_join_all(pauses).await?;
+        }
+
         let forget = || Command::RoomForget(RoomForget { room_id: room.to_bytes() });
         self.shards().propose_and_see(GroupId::META, forget()).await?;
-        // If this fails, the leader of meta repeats both, which changes nothing.
+        // If this fails, the leader of meta repeats all steps, which at most prolongs the pause of the locks.
         drop(self.shards().propose(shard, forget()).await);
         Ok(())
     }

@@ -85,6 +85,14 @@ fn majority(mut clocks: Vec<Option<u64>>) -> Option<u64> {
     clocks.get(clocks.len() / 2).copied().flatten()
 }
 
+/// The earliest time that a majority of clocks has not passed. An unknown clock counts as having passed all, so a single
+/// clock that is behind never lowers the result.
+pub fn ceiling(clocks: &[Option<u64>]) -> Option<u64> {
+    let mut known: Vec<_> = clocks.iter().flatten().copied().collect();
+    known.sort_unstable();
+    known.get(clocks.len() / 2).copied()
+}
+
 /// The time of a node's own clock, limited to what most clocks allow.
 pub fn corrected(own_ms: u64, agreed_ms: u64) -> u64 {
     own_ms.clamp(agreed_ms.saturating_sub(SKEW_MS), agreed_ms.saturating_add(SKEW_MS))
@@ -160,6 +168,14 @@ mod tests {
         assert_eq!(majority(vec![Some(9_000), Some(8), None]), Some(8), "two of three");
         assert_eq!(majority(vec![Some(9_000), None, None]), None, "one clock of three decides nothing");
         assert_eq!(majority(vec![]), None);
+    }
+
+    #[test]
+    fn only_a_majority_of_all_voters_lowers_the_ceiling() {
+        assert_eq!(ceiling(&[Some(7)]), Some(7));
+        assert_eq!(ceiling(&[Some(9_000), Some(7), Some(8)]), Some(8));
+        assert_eq!(ceiling(&[Some(9_000), Some(7), None]), Some(9_000));
+        assert_eq!(ceiling(&[None, Some(7), None]), None);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use unibus_proto::log::{StateTick, proposal::Command};
 use unibus_proto::v1::{DeviceEnd, DeviceList, EndedDevice};
 use unibus_raft_store::env::{Env, sleep, spawn};
 
-use super::Shards;
+use super::{Shards, clock};
 use crate::failure::Failure;
 
 /// A leader waits for deadlines that are at most this far away. It looks for further ones once a second.
@@ -55,10 +55,20 @@ impl<E: Env> Shards<E> {
             return Ok(None);
         }
         let Some(agreed_ms) = self.agreed_ms(group)? else { return Ok(None) };
+        if self.rewind_to(group)?.is_some() {
+            return Ok(Some(Duration::ZERO));
+        }
         let log_ms = self.stamp(group)?;
         let waits = [(deadlines.log_ms, log_ms), (deadlines.agreed_ms, agreed_ms)];
         let wait_ms = waits.into_iter().filter_map(|(due_ms, now_ms)| Some(due_ms?.saturating_sub(now_ms))).min();
         Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= HORIZON))
+    }
+
+    /// The time to which schedules must go back because most clocks were set back; `None` if no schedule is ahead.
+    fn rewind_to(&self, group: GroupId) -> Result<Option<u64>, Failure> {
+        let replica = self.group(group)?;
+        let ceiling_ms = clock::ceiling(&self.clocks_ms(group)?);
+        Ok(ceiling_ms.filter(|ceiling_ms| replica.view(|machine| machine.has_schedules_ahead(*ceiling_ms))))
     }
 
     /// Handles the deadlines that have come, and waits until this node has applied that. Any node may call it.
@@ -75,9 +85,9 @@ impl<E: Env> Shards<E> {
                 revoked_devices.extend((!self.may_fire(&user, id)?).then_some(device));
             }
         }
-        self.propose_and_see(group, Command::StateTick(StateTick { log_ms, agreed_ms, revoked_devices }))
-            .await
-            .map(drop)
+        let ceiling_ms = self.rewind_to(group)?.unwrap_or(0);
+        let tick = StateTick { log_ms, agreed_ms, revoked_devices, ceiling_ms };
+        self.propose_and_see(group, Command::StateTick(tick)).await.map(drop)
     }
 
     /// True if a device is active or retired, according to the local replica. It is neither once it was revoked, or once

@@ -16,7 +16,8 @@ pub enum ScheduleCommand {
     ///
     /// Each occurrence is stored once, even if nodes fail. Occurrences that the cluster has missed become one message,
     /// which counts them in the header `unibus-missed`. The messages are published under your name, and the schedule is
-    /// suspended if you lose the right to publish or this device is revoked.
+    /// suspended if you lose the right to publish or this device is revoked. It goes on if the device expires or is
+    /// retired.
     ///
     /// The command replaces a schedule of the same name, and resumes it if it was suspended. Putting a repeating
     /// schedule again with the same times neither repeats nor skips an occurrence.

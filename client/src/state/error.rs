@@ -26,7 +26,7 @@ pub enum StateError {
         /// The holder's fencing token.
         token: u64,
     },
-    /// The cluster was restored a short time ago, and grants no locks while forgotten holders may still be running.
+    /// An earlier holder may still be running, because the cluster was restored or the room was created again.
     LocksPaused {
         /// The remaining time.
         remaining: Duration,
@@ -72,8 +72,8 @@ impl fmt::Display for StateError {
             }
             Self::LocksPaused { remaining } => write!(
                 f,
-                "the cluster was restored, and grants no locks for another {} s, since earlier holders may still be running; \
-                 try again then",
+                "the lock is not granted for another {} s: the cluster was restored or the room was created again, and an \
+                 earlier holder may still be running; try again then",
                 remaining.as_secs() + 1
             ),
             Self::LockLost { name } => {

@@ -3,7 +3,7 @@
 use unibus_proto::id::RoomId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{LockRenew, StateTick, StateWrite};
+use unibus_proto::log::{LockRenew, LocksOrphaned, OrphanedLock, StateTick, StateWrite};
 use unibus_proto::state::Place;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
@@ -84,7 +84,11 @@ pub fn commands() -> Vec<Command> {
             request: Some(RenewLockRequest { room_id: id(2), fence }),
             user: "alice".into(),
         }),
-        Command::StateTick(StateTick { log_ms: AT, agreed_ms: AT + 1, revoked_devices: vec![id(1)] }),
+        Command::StateTick(StateTick { log_ms: AT, agreed_ms: AT + 1, revoked_devices: vec![id(1)], ceiling_ms: 0 }),
+        Command::LocksOrphaned(LocksOrphaned {
+            subject: "a.b".into(),
+            locks: vec![OrphanedLock { name_hash: 7, remaining_ms: 15_000 }],
+        }),
     ]
 }
 

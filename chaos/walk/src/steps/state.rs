@@ -16,6 +16,8 @@ use crate::world::World;
 const LOCK: &str = "leader";
 /// The shortest time to live, so that a walk sees renewals and expiries.
 const LOCK_TTL: Duration = Duration::from_secs(10);
+/// The longest pause of a lock that was held in a removed room.
+const ORPHAN_PAUSE: Duration = Duration::from_secs(LOCK_TTL.as_secs() + 2);
 
 impl World {
     /// The state of a room, which a program opens once.
@@ -99,7 +101,7 @@ impl World {
     }
 
     pub async fn toggle_lock(&mut self, user: User, place: Place) -> Checked<bool> {
-        if let Some((_, lock)) = self.program(user).locks.remove(&place) {
+        if let Some(lock) = self.program(user).locks.remove(&place) {
             // A lock may be lost at any time. What counts is that its holder knows before another one gets it.
             return Ok(lock.release().await.is_ok());
         }
@@ -107,21 +109,29 @@ impl World {
             return Ok(false);
         }
         let state = self.state(user, place).await?;
-        let acquire = async || match state.lock(LOCK).ttl(LOCK_TTL).wait(Duration::ZERO).await {
-            Err(StateError::LockHeld { .. }) => Ok(None),
-            Err(StateError::LocksPaused { .. }) if self.restores > 0 => Ok(None),
-            acquired => Ok(Some(acquired?)),
+        let may_be_orphaned = *self.first_locked.entry(place).or_insert(state.room_id()) != state.room_id();
+        let ask = async |wait: Duration| state.lock(LOCK).ttl(LOCK_TTL).wait(wait).await;
+        let acquire = async || {
+            let answer = match ask(Duration::ZERO).await {
+                Err(StateError::LocksPaused { remaining }) if may_be_orphaned && remaining <= ORPHAN_PAUSE => {
+                    // The nodes may repeat an interrupted removal, which begins the pause anew.
+                    ask(2 * ORPHAN_PAUSE).await
+                }
+                answer => answer,
+            };
+            match answer {
+                Err(StateError::LockHeld { .. }) => Ok(None),
+                Err(StateError::LocksPaused { .. }) if self.restores > 0 => Ok(None),
+                acquired => Ok(Some(acquired?)),
+            }
         };
         let Some(lock) = self.site.insist(acquire).await? else { return Ok(false) };
 
         for (other, program) in &self.programs {
-            let Some((room, held)) = program.locks.get(&place) else { continue };
-            if !held.remaining().is_zero() {
-                ensure!(Access, *room != state.room_id(), "{other:?} holds the lock too");
-                self.known_faults.insert(KnownFault::LockAfterRecreation);
-            }
+            let holds = program.locks.get(&place).is_some_and(|held| !held.remaining().is_zero());
+            ensure!(Access, !holds, "{other:?} holds the lock too");
         }
-        self.program(user).locks.insert(place, (state.room_id(), lock));
+        self.program(user).locks.insert(place, lock);
         Ok(true)
     }
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use unibus_proto::id::RoomId;
-use unibus_proto::row::{ChangesRow, KeyringRow, RoomRow, RoomStateRow, StateSize};
-use unibus_proto::v1::StateEntry;
+use unibus_proto::row::{ChangesRow, FiredRow, KeyringRow, LockPausesRow, RoomRow, RoomStateRow, StateSize};
+use unibus_proto::v1::{StateEntry, StateKind, Timetable};
 
-use super::{RoomState, due, history, keyring_of, place, position, tally};
+use super::{RoomState, due, history, keyring_of, orphans, place, position, tally};
 use crate::apply::Machine;
 use crate::invariants::{Result, count, each_row, ensure};
 use crate::key::{Key, ordinal};
@@ -44,6 +44,20 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
         found.deadlines += 1;
         ensure(rows::exists(rows, &due), || "its deadline is missing".into())
     })?;
+    each_row::<_, FiredRow>(rows, &[ordinal::FIRED], |key, fired| {
+        let Key::Fired(room, name) = key else { return Ok(()) };
+        let entry: StateEntry = rows::get(rows, &place(room, StateKind::Schedule, name)).unwrap_or_default();
+        ensure(entry.timetable().is_some_and(Timetable::repeats), || "it has no repeating schedule".into())?;
+        ensure(fired.runs.is_sorted_by(|one, next| one.last_ms < next.first_ms), || "its runs overlap".into())?;
+        found.deadlines += 1;
+        ensure(rows::exists(rows, &due::of_rewind(room, name, fired.planned_ms)), || "its note is missing".into())
+    })?;
+    each_row::<_, LockPausesRow>(rows, &[ordinal::LOCK_PAUSES], |key, row| {
+        let Key::LockPauses(subject) = key else { return Ok(()) };
+        found.deadlines += 1;
+        ensure(rows::exists(rows, &due::of_pauses(subject, orphans::end_of(&row))), || "it would stay for ever".into())
+    })?;
+
     let mut newest = BTreeMap::new();
     each_row::<_, ChangesRow>(rows, &[ordinal::CHANGE], |key, row| {
         let Key::Change(room, from) = key else { return Ok(()) };

@@ -1,7 +1,8 @@
 //! The deadlines of state, which the leader's `StateTick` handles.
 //!
 //! There are two clocks. Durations run on log time, which goes on while it is in doubt. Times of day run on the time that
-//! most clocks agree on, which each tick states.
+//! most clocks agree on, which each tick states. A third list has the times at which repeating schedules were planned, so
+//! that a tick finds those that are ahead of corrected clocks.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +13,7 @@ use unibus_proto::log::StateTick;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{Reject, StateEntry, StateKind};
 
+use super::fired::REWIND_MIN_MS;
 use super::{RoomState, bytes_of, history, schedule, writers};
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of};
@@ -20,9 +22,11 @@ use crate::step::{CommandReply, Step, done};
 
 const LOG_CLOCK: u8 = 0;
 const AGREED_CLOCK: u8 = 1;
+const PLANNED: u8 = 2;
 /// Kinds of deadlines beside the kinds of entries.
 const HISTORY: u8 = 128;
 const WRITER: u8 = 129;
+const PAUSES: u8 = 130;
 const SCHEDULE: u8 = StateKind::Schedule as u8;
 
 /// The deadline of an entry.
@@ -42,6 +46,40 @@ pub(super) fn of_writer(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
     Key::StateDue(LOG_CLOCK, due_ms, room, WRITER, writer)
 }
 
+/// The deadline of a subject's paused locks, which belong to no room.
+pub(super) fn of_pauses(subject: &str, due_ms: u64) -> Key<'_> {
+    Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), PAUSES, subject)
+}
+
+/// The note that the due time of a repeating schedule was chosen at `planned_ms`.
+pub(super) fn of_rewind(room: RoomId, name: &str, planned_ms: u64) -> Key<'_> {
+    Key::StateDue(PLANNED, planned_ms, room, SCHEDULE, name)
+}
+
+/// The notes of the schedules that were planned well after a time that most clocks have not passed.
+fn ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
+    let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNED]);
+    let from = [&list[..], &ceiling_ms.saturating_add(REWIND_MIN_MS + 1).to_be_bytes()].concat();
+    rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
+}
+
+/// Rewinds the schedules that are ahead of the clocks, as many as one tick handles.
+fn rewind<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
+    let mut bytes = 0;
+    for key in ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
+        if bytes >= ENTRY_BYTES_TARGET as u64 {
+            break;
+        }
+        let Some(Key::StateDue(_, _, room, kind, name)) = Key::parse(&key) else { continue };
+        let entry: StateEntry = rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a note has its schedule");
+        bytes += bytes_of(&entry);
+
+        let mut state = RoomState::load(step.rows, room);
+        schedule::rewind(step, &mut state, &entry, ceiling_ms);
+        state.save(step);
+    }
+}
+
 /// The keys of the deadlines that have come on a clock, as many as one tick handles.
 fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let from = [ordinal::STATE_DUE, clock];
@@ -50,6 +88,10 @@ fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes>
 }
 
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
+    if tick.ceiling_ms > 0 {
+        rewind(step, tick.ceiling_ms);
+    }
+
     let rows_max = step.limits.tick_rows;
     for (clock, now_ms) in [(LOG_CLOCK, tick.log_ms.min(step.now())), (AGREED_CLOCK, tick.agreed_ms)] {
         let mut handled = 0;
@@ -65,6 +107,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
             match kind {
                 HISTORY => handled += history::trim(step, &mut state, rows_max - handled),
                 WRITER => writers::review(step, &mut state, name),
+                PAUSES => rows::delete(step.rows, &Key::LockPauses(name)),
                 _ => {
                     let entry: StateEntry =
                         rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a deadline has its entry");
@@ -103,6 +146,11 @@ impl<R: Rows> Machine<R> {
             }
         };
         StateDeadlines { log_ms: first(LOG_CLOCK), agreed_ms: first(AGREED_CLOCK) }
+    }
+
+    /// True if a `StateTick` with this `ceiling_ms` has schedules to rewind (shard).
+    pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
+        !ahead(&self.rows, ceiling_ms, 1).is_empty()
     }
 
     /// The users and devices whose schedules a tick with these times would fire (shard).

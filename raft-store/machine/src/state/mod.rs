@@ -2,11 +2,14 @@
 //!
 //! This file gives out revisions, and keeps the entries with their totals and deadlines. `request.rs` checks the fields
 //! of a write, `write.rs` decides it, and `writers.rs` remembers its answer. `history.rs` keeps changes for watchers,
-//! `due.rs` handles deadlines, `schedule.rs` fires schedules, `views.rs` reads, and `check.rs` has the invariants.
+//! `due.rs` handles deadlines, `schedule.rs` fires schedules, and `fired.rs` remembers their occurrences. `orphans.rs`
+//! pauses the locks of removed rooms, `views.rs` reads, and `check.rs` has the invariants.
 
 mod check;
 mod due;
+mod fired;
 mod history;
+pub(crate) mod orphans;
 mod request;
 mod schedule;
 mod views;
@@ -196,7 +199,12 @@ impl RoomState {
                 due::of_entry(self.id, new).inspect(|due| rows::put(step.rows, due, &()));
                 rows::put(step.rows, &place(self.id, new.kind(), &new.name), new);
             }
-            (Some(old), None) => rows::delete(step.rows, &place(self.id, old.kind(), &old.name)),
+            (Some(old), None) => {
+                rows::delete(step.rows, &place(self.id, old.kind(), &old.name));
+                if old.kind() == StateKind::Schedule {
+                    fired::forget(step.rows, self.id, &old.name);
+                }
+            }
             (None, None) => {}
         }
     }

@@ -10,6 +10,7 @@ use unibus_proto::state::firing_headers;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{OutgoingMessage, Reject, SealedBody, StateEntry};
 
+use super::fired::Fired;
 use super::{RoomState, keyring_of};
 use crate::backlog::Arrivals;
 use crate::consumer;
@@ -47,6 +48,34 @@ pub(super) fn first_due(
     due_ms.map(|due_ms| due_ms.max(1)).ok_or_else(never)
 }
 
+/// Begins the record of a schedule that is put, or continues that of an old one with the same times.
+pub(super) fn note_put<R: Rows>(
+    step: &mut Step<'_, R>,
+    room: RoomId,
+    old: Option<&StateEntry>,
+    new: &StateEntry,
+    agreed_ms: u64,
+) {
+    let is_continued =
+        |old: &&StateEntry| old.timetable().zip(new.timetable()).is_some_and(|(old, new)| old.has_rule_of(new));
+    let Some(old) = old.filter(is_continued) else {
+        return Fired::empty(new).save(step, room, &new.name, agreed_ms);
+    };
+    let fired = Fired::load(step.rows, room, new);
+    // If the author's clock was ahead too, the old signing has kept the schedule from going back. The next tick retries.
+    let planned_ms = not_before_signing(old, fired.planned_ms().max(agreed_ms));
+    fired.save(step, room, &new.name, planned_ms);
+}
+
+/// Moves a repeating schedule back to its first occurrence after `now_ms` that has not fired. A suspended one stays so.
+pub(super) fn rewind<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
+    let fired = Fired::load(step.rows, state.id, entry);
+    if let Some(due_ms) = fired.next_after(not_before_signing(entry, now_ms)).filter(|due_ms| *due_ms < entry.due_ms) {
+        state.replace(step, Some(entry), Some(&StateEntry { due_ms, ..entry.clone() }));
+    }
+    fired.save(step, state.id, &entry.name, now_ms);
+}
+
 /// The later of a time and the signing of a schedule. The agreed time follows one clock that is behind while another
 /// node is down, and readers refuse occurrences from before the signing.
 fn not_before_signing(entry: &StateEntry, time_ms: u64) -> u64 {
@@ -65,17 +94,24 @@ pub(super) fn fire<R: Rows>(
     if let Some(suspended) = obstacle(step.rows, (state.id, &room), entry, revoked) {
         return state.replace(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
     }
-    let timetable = entry.timetable().cloned().unwrap_or_default();
-    let now_ms = not_before_signing(entry, now_ms);
-    let (due_ms, missed) = timetable.catch_up(entry.due_ms, now_ms);
-    let message = message_of(room.epoch, entry, due_ms, missed);
-    publish(step, (state.id, &mut room), entry, message);
-    step.group.state.get_or_insert_default().firings += 1;
 
-    let is_stuck = mutants::is(mutants::SCHEDULE_NOT_ADVANCED) && entry.firings.is_multiple_of(3);
-    match if is_stuck { Some(due_ms) } else { timetable.next_after(now_ms) } {
+    let until_ms = not_before_signing(entry, now_ms);
+    let mut fired = Fired::load(step.rows, state.id, entry);
+    let mut firings = entry.firings;
+    if let Some((due_ms, missed)) = fired.catch_up(entry.due_ms, until_ms) {
+        let message = message_of(room.epoch, entry, due_ms, missed);
+        publish(step, (state.id, &mut room), entry, message);
+        step.group.state.get_or_insert_default().firings += 1;
+        firings += 1;
+        if mutants::is(mutants::SCHEDULE_NOT_ADVANCED) && entry.firings.is_multiple_of(3) {
+            return state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
+        }
+    }
+
+    match fired.next_after(until_ms) {
         Some(due_ms) => {
-            state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings: entry.firings + 1, ..entry.clone() }));
+            state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
+            fired.save(step, state.id, &entry.name, now_ms);
         }
         None => state.expire(step, entry),
     }

@@ -16,7 +16,7 @@ use unibus_proto::v1::{
 };
 
 use super::writers::{Answer, Writer};
-use super::{RoomState, bytes_of, check_write, keyring_of, position, restored_revision, schedule};
+use super::{RoomState, bytes_of, check_write, keyring_of, orphans, position, restored_revision, schedule};
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
@@ -140,9 +140,11 @@ impl Write {
         if self.request.if_revision.is_some_and(|wanted| wanted != revision) || (acquires && old.is_some()) {
             return Ok(answer(step, WriteOutcome::ConditionFailed));
         }
-        let paused_ms = locks_paused_ms(step);
-        if acquires && paused_ms > 0 {
-            return Ok(WriteStateResponse { paused_ms, ..answer(step, WriteOutcome::LocksPaused) });
+        if acquires {
+            let paused_ms = locks_paused_ms(step).max(orphans::paused_ms(step, &self.room.subject, &self.request.name));
+            if paused_ms > 0 {
+                return Ok(WriteStateResponse { paused_ms, ..answer(step, WriteOutcome::LocksPaused) });
+            }
         }
 
         let mut new = StateEntry {
@@ -169,6 +171,9 @@ impl Write {
                 0 => 0,
                 ttl_ms => step.now().saturating_add(ttl_ms),
             };
+            if kind == StateKind::Schedule {
+                schedule::note_put(step, state.id, old.as_ref(), &new, self.agreed_ms);
+            }
         }
         let due_ms = new.due_ms;
         let revision = state.change(step, old.as_ref(), new);

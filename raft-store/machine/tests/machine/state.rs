@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use prost::Message;
 use unibus_machine::Event;
+use unibus_machine::key::ordinal;
 use unibus_proto::limits::{ROOM_STATE_BYTES_MAX, ROOM_STATE_HISTORY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{AccessChanged, LockRenew, Recovery, RoomCreate, StateTick, StateWrite};
+use unibus_proto::log::{
+    AccessChanged, FeatureLevel, LockRenew, LocksOrphaned, Recovery, RoomCreate, StateTick, StateWrite,
+};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 
@@ -14,6 +17,7 @@ use crate::common::{CLUSTER, Log, PLAIN, Person, room_id};
 
 const ROOM: &str = "ops.state";
 const SECOND: u64 = 1_000;
+const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 3_600 * SECOND;
 
 /// A room of Alice, with Bob as a member.
@@ -59,9 +63,12 @@ impl Scene {
     }
 
     fn with_policy(policy: RoomPolicy) -> Self {
+        Self::in_shard(Log::newest_shard(), policy)
+    }
+
+    fn in_shard(mut log: Log, policy: RoomPolicy) -> Self {
         let alice = Person::new("alice");
         let bob = Person::new("bob");
-        let mut log = Log::newest_shard();
         let event = RosterEvent { keyrings: policy.encrypt.then_some(true), ..alice.create_event(ROOM, policy) };
         let create = RoomCreate { event: Some(alice.sign(&event)), actor: Some(alice.proof()), until_acked: true };
         log.answer(Command::RoomCreate(create));
@@ -108,7 +115,13 @@ impl Scene {
     /// Lets time pass and ticks once. Returns the values of the headers of each message that was published.
     fn tick(&mut self, ms: u64) -> Vec<String> {
         self.log.at_ms += ms;
-        let tick = StateTick { log_ms: self.log.at_ms, agreed_ms: self.log.at_ms, revoked_devices: Vec::new() };
+        self.tick_at(self.log.at_ms)
+    }
+
+    /// Sets all clocks to a time, which may be in the past, and ticks once.
+    fn tick_at(&mut self, agreed_ms: u64) -> Vec<String> {
+        self.log.at_ms = agreed_ms;
+        let tick = StateTick { log_ms: agreed_ms, agreed_ms, revoked_devices: Vec::new(), ceiling_ms: agreed_ms };
         let mut published = Vec::new();
         for event in self.log.apply(Command::StateTick(tick)).events {
             let Event::Appended { deliveries, .. } = event else { continue };
@@ -119,6 +132,22 @@ impl Scene {
             published.push(message.headers.iter().map(|header| &*header.value).collect::<Vec<_>>().join(" "));
         }
         published
+    }
+
+    /// Asks for a lock of a minute, and returns the time for which it is paused.
+    fn acquire(&mut self, name: &str) -> u64 {
+        let answer = self.write(lasting(StateKind::Lock, name, MINUTE));
+        assert_eq!(answer.outcome(), if answer.paused_ms > 0 { WriteOutcome::LocksPaused } else { WriteOutcome::Done });
+        answer.paused_ms
+    }
+
+    fn remove_room(&mut self) -> Option<LocksOrphaned> {
+        self.log.roster(&self.alice, ROOM, |event| event.set_op(RosterOp::Close));
+        self.log.machine.orphaned_locks(room_id(ROOM))
+    }
+
+    fn due_ms(&self, name: &str) -> u64 {
+        self.entry(StateKind::Schedule, name).unwrap().due_ms
     }
 
     fn remove_bob(&mut self) {
@@ -425,7 +454,8 @@ fn a_schedule_is_suspended_when_its_author_or_device_loses_access() {
     let mut scene = Scene::new();
     scene.write(schedule("stolen", Times::EveryMs(SECOND)));
     scene.write(schedule("left", Times::EveryMs(HOUR)));
-    let tick = StateTick { log_ms: 0, agreed_ms: 2 * SECOND, revoked_devices: vec![scene.bob.device().to_bytes()] };
+    let revoked_devices = vec![scene.bob.device().to_bytes()];
+    let tick = StateTick { agreed_ms: 2 * SECOND, revoked_devices, ..Default::default() };
     assert_eq!(scene.log.apply(Command::StateTick(tick)).events, []);
     scene.remove_bob();
 
@@ -526,6 +556,136 @@ fn a_removed_room_leaves_no_state() {
         scene.tick(HOUR);
     }
     assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] < 70));
+}
+
+/// Removes a room 20 s after these locks were acquired in it.
+fn orphan(names: impl IntoIterator<Item = impl ToString>) -> Command {
+    let mut scene = Scene::new();
+    for name in names {
+        scene.log.apply_unchecked(scene.command(&scene.bob, lasting(StateKind::Lock, &name.to_string(), MINUTE)));
+    }
+    scene.log.at_ms += 20 * SECOND;
+    Command::LocksOrphaned(scene.remove_room().unwrap())
+}
+
+#[test]
+fn the_held_locks_of_removed_rooms_are_paused_in_a_shard_with_another_log_time() {
+    let mut scene = Scene::new();
+    scene.tick(HOUR);
+    scene.log.answer(orphan(["first"]));
+    scene.tick(10 * SECOND);
+    scene.log.answer(orphan(["second"]));
+
+    assert_eq!(["first", "second", "other"].map(|name| scene.acquire(name)), [32 * SECOND, 42 * SECOND, 0]);
+    scene.tick(32 * SECOND);
+    assert_eq!(["first", "second"].map(|name| scene.acquire(name)), [0, 10 * SECOND]);
+    scene.tick(10 * SECOND);
+    assert_eq!(scene.acquire("second"), 0);
+    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] != ordinal::LOCK_PAUSES));
+}
+
+#[test]
+fn released_and_expired_locks_are_not_orphaned() {
+    let mut scene = Scene::new();
+    scene.write(lasting(StateKind::Lock, "expired", 10 * SECOND));
+    let token = scene.write(lasting(StateKind::Lock, "released", MINUTE)).revision;
+    scene.write(WriteStateRequest { if_revision: Some(token), ..delete(StateKind::Lock, "released") });
+    scene.log.at_ms += 10 * SECOND;
+
+    assert_eq!(scene.remove_room(), None);
+}
+
+#[test]
+fn more_than_a_thousand_orphaned_locks_pause_all_names() {
+    let mut scene = Scene::new();
+    scene.log.answer(orphan(0..1_000));
+    assert_eq!(["999", "free"].map(|name| scene.acquire(name)), [42 * SECOND, 0]);
+
+    scene.log.answer(orphan([1_000]));
+    assert_eq!(scene.acquire("other"), 42 * SECOND);
+    scene.log.answer(orphan(0..=1_000));
+    assert_eq!(scene.acquire("other"), 302 * SECOND);
+}
+
+#[test]
+fn a_schedule_follows_corrected_clocks_and_fires_no_occurrence_twice() {
+    let calendar = Calendar { minutes: !0, hours: !0, days: !0, months: !0, weekdays: !0, ..Default::default() };
+    for times in [Times::EveryMs(MINUTE), Times::Calendar(calendar)] {
+        let mut scene = Scene::new();
+        scene.write(schedule("beat", times.clone()));
+        assert_eq!(scene.tick_at(MINUTE), ["beat 60000"]);
+        assert_eq!(scene.tick_at(10 * MINUTE), ["beat 600000 8"]);
+        assert_eq!(scene.tick(MINUTE), ["beat 660000"]);
+
+        assert_eq!(scene.tick_at(MINUTE), [""; 0]);
+        assert!(!scene.log.machine.has_schedules_ahead(MINUTE));
+        scene.write(schedule("beat", times));
+        let fired: Vec<_> = (2..=13).flat_map(|_| scene.tick(MINUTE)).collect();
+        assert_eq!(fired, [2, 3, 4, 5, 6, 7, 8, 9, 12, 13].map(|minute| format!("beat {}", minute * MINUTE)));
+
+        // This jump is longer than a calendar counts.
+        assert_eq!(scene.tick_at(9_000 * HOUR).len(), 1);
+        scene.tick_at(13 * MINUTE);
+        assert_eq!(scene.tick(MINUTE), ["beat 840000"]);
+        scene.tick_at(100 * HOUR);
+        assert_eq!(scene.due_ms("beat"), 100 * HOUR + MINUTE);
+    }
+}
+
+#[test]
+fn clocks_that_are_behind_for_a_moment_repeat_nothing_after_many_outages() {
+    let mut scene = Scene::new();
+    scene.write(schedule("beat", Times::EveryMs(MINUTE)));
+    for hour in 1..=20 {
+        assert_eq!(scene.tick_at(hour * HOUR), [format!("beat {} 59", hour * HOUR)]);
+    }
+
+    for hour in 1..=20 {
+        assert_eq!(scene.tick_at(hour * HOUR - 1), [""; 0]);
+        assert_eq!(scene.tick(1), [""; 0]);
+        assert_eq!(scene.tick_at(20 * HOUR), [""; 0]);
+    }
+    assert_eq!(scene.tick(MINUTE), ["beat 72060000"]);
+}
+
+#[test]
+fn a_schedule_that_was_put_under_wrong_clocks_goes_back_as_far_as_its_signing() {
+    let signed = |name, signed_ms| {
+        let timetable = Some(Timetable { times: Some(Times::EveryMs(MINUTE)) });
+        with(StateKind::Schedule, name, StateTerms { timetable, signed_ms, ..Default::default() }, "go")
+    };
+    let mut scene = Scene::new();
+    scene.tick_at(3 * HOUR);
+    scene.write(signed("right", HOUR));
+    scene.write(signed("wrong", 3 * HOUR));
+
+    scene.tick_at(HOUR);
+    assert_eq!(["right", "wrong"].map(|name| scene.due_ms(name)), [HOUR + MINUTE, 3 * HOUR + MINUTE]);
+    scene.write(signed("wrong", HOUR));
+    scene.tick(0);
+    assert_eq!(scene.tick(MINUTE), ["right 3660000", "wrong 3660000"]);
+}
+
+#[test]
+fn locks_are_orphaned_and_schedules_rewound_only_from_level_13() {
+    let at_level_12 = || {
+        let mut log = Log::shard();
+        log.answer(Command::FeatureLevel(FeatureLevel { level: 12 }));
+        Scene::in_shard(log, PLAIN)
+    };
+    let mut scene = at_level_12();
+    scene.acquire("job");
+    assert_eq!(scene.remove_room(), None);
+
+    let mut scene = at_level_12();
+    scene.write(schedule("beat", Times::EveryMs(MINUTE)));
+    assert_eq!(scene.tick_at(MINUTE), ["beat 60000"]);
+    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] != ordinal::FIRED));
+
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: 13 }));
+    scene.tick_at(HOUR);
+    scene.tick_at(SECOND);
+    assert_eq!(scene.due_ms("beat"), 2 * MINUTE);
 }
 
 #[test]
