@@ -141,3 +141,28 @@ fn a_folder_is_installed_by_the_steps_of_its_readme() {
     assert_eq!(mode("system/unibus-node.service"), 0o644);
     assert!(folder.join("unibus-node.service").exists());
 }
+
+#[test]
+fn a_program_without_a_disk_adds_a_rekeyed_user_after_the_advised_step() {
+    let dev = Dev::start();
+    let node = dev.ok("sed -n 's/^client = \"\\(.*\\)\"/\\1/p' dev/n1/node.toml | head -n1");
+    let add_profile = |name: &str| {
+        dev.ok(&format!(
+            "unibusctl profile add {name} --identity {name}.identity --ca dev/n1/client-ca.crt --node {node}"
+        ))
+    };
+    dev.ok("unibusctl identity new bob && unibusctl user add bob --key bob.pub");
+    add_profile("bob");
+    dev.ok("unibusctl --profile bob whoami && unibusctl room create team && unibusctl room member add team bob");
+    dev.ok("unibusctl device add --out program.identity");
+    add_profile("program");
+    dev.ok("mkdir new && unibusctl identity new bob --out new && unibusctl user rekey bob --key new/bob.pub --yes");
+    dev.ok("unibusctl room member remove team bob --yes");
+
+    let program = "UNIBUS_KEY_STORE=memory unibusctl --profile program";
+    let refusal = dev.fails(&format!("{program} room member add team bob"), &[1, 2]);
+    assert!(refusal.contains("`unibusctl trust export --out FILE`"), "{refusal}");
+
+    dev.ok(&format!("{program} trust export --out program.trust"));
+    dev.ok(&format!("{program} room member add team bob"));
+}
