@@ -339,7 +339,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 			s.reject(s.advance(left), err)
 			return nil
 		}
-		if err.Happened == fault.No && len(x.requests) == 0 {
+		if err.Happened == fault.No && (len(x.requests) == 0 || err.Code == fault.DiskFull && x.isRestRefused()) {
 			x.sent = 0
 		}
 		return err
@@ -372,6 +372,22 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 		return fault.New(fault.OutcomeUnknown, "the node's answer does not cover the request")
 	}
 	return nil
+}
+
+// isRestRefused waits for the answers to the requests behind a refused one, and reports whether they have stored nothing.
+// Without those answers, a publisher that gives up on a full room could not say that its messages are not stored.
+func (x *exchange) isRestRefused() bool {
+	mayBeStored := func(outcome *v1.PublishOutcome) bool { return outcome.GetReject() == nil }
+	for range x.requests {
+		answer, isOpen := <-x.answers
+		if !isOpen || slices.ContainsFunc(answer.Outcomes, mayBeStored) {
+			return false
+		}
+		if f := answer.Failure; f != nil && transport.Failure(f.Code, f.Message, f.Outcome).Happened != fault.No {
+			return false
+		}
+	}
+	return true
 }
 
 // LostQuestion completes the error of a reply to a message that a restore has lost.

@@ -157,7 +157,8 @@ func (n *node) translate(ctx context.Context, err error, wasSent bool) *fault.Er
 }
 
 func (n *node) note(e *fault.Error) {
-	if fault.IsTransient(e) && e.Code != fault.RateLimited {
+	// Every other node would give the same answer about a rate, a full room or the leader's disk.
+	if fault.IsTransient(e) && e.Code != fault.RateLimited && e.Code != fault.DiskFull {
 		n.failed.Store(int64(time.Since(epoch)))
 	}
 }
