@@ -341,7 +341,7 @@ func TestUntilEmptyWaitsForRetriesAndReportsAMissingKey(t *testing.T) {
 	ctx := limited(t)
 	bus := connect(t)
 	prefix := unique("retry")
-	room := ok(bus.EnsureRoom(ctx, prefix+".r"))
+	room := ok(bus.EnsureRoom(ctx, prefix+".r", ShareHistory()))
 	ok(room.Publish(ctx, []byte("job")))
 	var deliveries []int
 	handle := func(_ context.Context, m *Message) error {
@@ -354,11 +354,36 @@ func TestUntilEmptyWaitsForRetriesAndReportsAMissingKey(t *testing.T) {
 	done(bus.Consumer(prefix+".>", "all").Run(ctx, handle, UntilEmpty()))
 	same(t, "deliveries", fmt.Sprint(deliveries), "[1 2 1 2]")
 
+	// Bob may have the history, but nobody has shared it.
 	bob := newUser("bob")
+	user{}.ctl("room", "update", room.Subject(), "--share-history", "false", "--yes")
 	done(room.AddMember(ctx, bob.name, RoleMember))
+	user{}.ctl("room", "update", room.Subject(), "--share-history", "true", "--yes")
 	failed, _ := errors.AsType[*Error](bob.connect(t).Consumer(room.Subject(), "w").Run(ctx, handle, UntilEmpty()))
 	same(t, "refusal", failed.Refusal, "KEY_PENDING")
 	same(t, "retry", failed.Retry, RetryAfterRepair)
+}
+
+func TestBadDelaysAndRatesAndOlderNodesAreRefused(t *testing.T) {
+	fails(t, RetryIn(-time.Second, "busy"), ErrInvalid, "7 days")
+	fails(t, RetryIn(retryDelayMax+1, "busy"), ErrInvalid, "7 days")
+
+	s := newScene(t, Plaintext())
+	bus := s.diskless()
+	run := func(filter, name string, option ConsumerOption) error {
+		return bus.Consumer(filter, name, option).Run(s.ctx, nil, UntilEmpty())
+	}
+	for _, bad := range []rate{{-1, time.Second}, {0, time.Second}, {1, 1}, {1, 25 * time.Hour}} {
+		fails(t, run(s.room.Subject(), "w", Rate(bad.count, bad.period)), ErrInvalid, "the rate is")
+	}
+	fails(t, run(s.room.Subject(), "bob/w", Rate(1, time.Second)), ErrInvalid, "owner")
+	tell(&s.liar, func(status *v1.GetStatusResponse) { status.Nodes[0].FeatureLevel = rateLevel - 1 })
+	for _, filter := range []string{s.room.Subject(), "team.>"} {
+		fails(t, run(filter, "w", Rate(1, time.Second)), ErrVersionSkew, "nothing was changed")
+	}
+
+	request := &v1.ListConsumersRequest{Room: names.ByID(s.room.id)}
+	same(t, "consumers", len(ok(v1.NewConsumerServiceClient(bus.Conn()).ListConsumers(s.ctx, request)).Consumers), 0)
 }
 
 func TestAFileWithARepeatedIDIsADuplicate(t *testing.T) {

@@ -2,6 +2,7 @@ package unibus
 
 import (
 	"fmt"
+	"time"
 
 	"unibus/internal/fault"
 )
@@ -109,3 +110,23 @@ func (d deadLetter) Error() string { return "dead letter: " + string(d) }
 
 // DeadLetter returns the error with which a handler gives a job up for good. The nodes can read the reason.
 func DeadLetter(reason string) error { return deadLetter(reason) }
+
+// The nodes delay a job for at most this time.
+const retryDelayMax = 7 * 24 * time.Hour
+
+type retryIn struct {
+	delay  time.Duration
+	reason string
+}
+
+func (r retryIn) Error() string { return fmt.Sprintf("retry in %v: %s", r.delay, r.reason) }
+
+// RetryIn returns the error with which a handler has its job delivered again after a delay. The delivery counts towards
+// [DeliveriesMax], and the nodes can read the reason. For a negative delay or one above 7 days, the error is
+// [ErrInvalid], which fails the job like any other error.
+func RetryIn(delay time.Duration, reason string) error {
+	if delay < 0 || delay > retryDelayMax {
+		return fault.New(fault.Invalid, "RetryIn: the delay is %v, expected 0 to 7 days", delay)
+	}
+	return retryIn{delay, reason}
+}

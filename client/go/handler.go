@@ -35,7 +35,8 @@ func HandlerTimeout(limit time.Duration) WorkOption {
 }
 
 // UntilEmpty ends a worker once no job is left, apart from those that other workers hold. It waits for the retries of
-// failed jobs. The key of a job that cannot be decrypted may never come, so the worker then ends with that job's error.
+// failed jobs, and for the consumer's [Rate]. A missing key may never come and a refused room may stay refused, so the
+// worker ends with the error of such a job if it is left.
 func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true } }
 
 // OnReady calls a function once the consumer exists or the service is subscribed.
@@ -58,6 +59,8 @@ type outcome struct {
 	answer []byte
 	reason string
 	isDead bool
+	// delayMs replaces the consumer's retry pause, unless it is 0.
+	delayMs uint64
 }
 
 // handle runs a handler until it returns, panics or exceeds its timeout. The context of the handler has the values of
@@ -84,6 +87,10 @@ func (b *Bus) handle(
 		answer, err := handler(ctx, m)
 		if dead, ok := errors.AsType[deadLetter](err); ok {
 			result = outcome{reason: cmp.Or(string(dead), "the handler gave up"), isDead: true}
+		} else if retry, ok := errors.AsType[retryIn](err); ok {
+			slog.Warn("unibus: a handler asks for a retry", "message", m.String(), "error", err)
+			result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
+			result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
 		} else if err != nil {
 			// The text of the error may quote the message, so only its type leaves this machine.
 			slog.Warn("unibus: a handler failed", "message", m.String(), "error", err)

@@ -6,10 +6,8 @@ import (
 	"errors"
 	"log/slog"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"unibus/internal/e2e"
@@ -21,11 +19,17 @@ import (
 const (
 	fetchCountMax = 256
 	// A worker that is stopped waits for its last fetch, so that no job is left with nobody.
-	fetchWaitMs = 2000
-	// A job whose key is missing is offered again after this time, since a member may still share the key.
-	missingKeyDelayMs = 30_000
-	workerRetryPause  = 200 * time.Millisecond
-	defaultAckWait    = 30 * time.Second
+	fetchWaitMs      = 2000
+	workerRetryPause = 200 * time.Millisecond
+	defaultAckWait   = 30 * time.Second
+)
+
+// The feature level of rates, and the limits that the nodes set for them.
+const (
+	rateLevel     = 13
+	rateCountMax  = 1_000_000
+	ratePeriodMin = time.Second
+	ratePeriodMax = 24 * time.Hour
 )
 
 // Consumer is a durable work queue on one room or on all rooms of a filter. Any number of workers share it.
@@ -44,6 +48,12 @@ type consumerOptions struct {
 	ackWait       time.Duration
 	retryPause    time.Duration
 	deliveriesMax int
+	rate          *rate
+}
+
+type rate struct {
+	count  int
+	period time.Duration
 }
 
 // AckWait sets the time after which the job of a dead worker is delivered again. The default is 30 seconds.
@@ -59,6 +69,13 @@ func DeliveriesMax(count int) ConsumerOption {
 	return func(o *consumerOptions) { o.deliveriesMax = count }
 }
 
+// Rate limits the deliveries in each room to count per period, for all workers together. The count is at most 1,000,000,
+// and the period is 1 second to 24 hours. Rate(0, 0) removes the limit. Below feature level 13, [Consumer.Run] fails with
+// [ErrVersionSkew] and changes nothing.
+func Rate(count int, period time.Duration) ConsumerOption {
+	return func(o *consumerOptions) { o.rate = &rate{count, period} }
+}
+
 // Consumer names a consumer of the room. Nothing is sent before [Consumer.Run].
 func (r *Room) Consumer(name string, options ...ConsumerOption) *Consumer {
 	return &Consumer{r.bus, r, r.Subject(), name, apply(consumerOptions{}, options)}
@@ -71,7 +88,8 @@ func (b *Bus) Consumer(filter, name string, options ...ConsumerOption) *Consumer
 
 // Run creates the consumer at the earliest message unless it exists, and calls the handler for each job. A job is
 // acknowledged when its handler returns nil, and delivered again after an error or a panic, except after [DeadLetter].
-// The worker extends the lease of a job while its handler runs, and outlasts outages of the cluster.
+// [RetryIn] chooses the delay. The worker extends the lease of a job while its handler runs, and outlasts outages of
+// the cluster. It logs the jobs that it cannot read, and those that retention has deleted.
 //
 // When the context ends, Run takes no more jobs, waits for the running handlers and returns nil.
 func (c *Consumer) Run(
@@ -84,20 +102,22 @@ func (c *Consumer) Run(
 	w := &worker{Consumer: *c, workOptions: o, service: v1.NewConsumerServiceClient(c.bus.conn)}
 	w.handler = func(ctx context.Context, m *Message) ([]byte, error) { return nil, handler(ctx, m) }
 	w.slots = make(chan struct{}, o.parallel)
+	w.parked = map[string]parking{}
+	w.missed = map[string]loss{}
 	if err := w.create(ctx); err != nil {
 		return err
 	}
 	o.onReady()
 
 	defer w.running.Wait()
-	awaitsRetry := false
+	left := noJobs
 	for ctx.Err() == nil {
 		wasIdle := len(w.slots) == 0
-		count, err := w.round(ctx, !o.untilEmpty || awaitsRetry)
+		count, err := w.round(ctx, !o.untilEmpty || left != noJobs)
 		isEmpty := o.untilEmpty && count == 0 && wasIdle && err == nil
-		awaitsRetry = false
+		left = noJobs
 		if isEmpty {
-			awaitsRetry, err = w.hasWaitingJobs(ctx)
+			left, err = w.remainingJobs(ctx)
 		}
 
 		switch {
@@ -107,10 +127,9 @@ func (c *Consumer) Run(
 		case err != nil:
 			slog.Warn("unibus: a worker is waiting for the cluster", "consumer", c.name, "error", err)
 			sleep(ctx, workerRetryPause)
-		case awaitsRetry:
-			if deferred := w.deferred.Load(); deferred != nil {
-				return deferred.unreadable
-			}
+		case left == waitingJobs && w.deferred != nil:
+			return w.deferred.err
+		case left != noJobs:
 		case isEmpty:
 			return nil
 		case o.untilEmpty && count == 0:
@@ -137,20 +156,47 @@ type worker struct {
 	// slots has an element for each job that the worker holds or is about to fetch.
 	slots   chan struct{}
 	running sync.WaitGroup
-	// deferred is the last job whose key was missing, until it can be read.
-	deferred atomic.Pointer[Message]
+
+	// Only the goroutine of Run uses the fields below.
+
+	// deferred is the last job that could not be read, until it can be read or no longer waits.
+	deferred *deferral
+	// parked holds the rooms that this device refuses, by id.
+	parked map[string]parking
+	// missed holds the last report of missed jobs, by the room's id.
+	missed map[string]loss
 }
 
-// hasWaitingJobs reports whether a job waits for another delivery in any room of the worker.
-func (w *worker) hasWaitingJobs(ctx context.Context) (bool, error) {
+// remainder describes the jobs that are left although a fetch finds none. Among several rooms, the highest counts.
+type remainder int
+
+const (
+	noJobs remainder = iota
+	waitingJobs
+	throttledJobs
+)
+
+// remainingJobs reports whether jobs wait for another delivery or for the rate, in any room of the worker.
+func (w *worker) remainingJobs(ctx context.Context) (remainder, error) {
 	owner, name, isShared := strings.Cut(w.name, "/")
 	if !isShared {
 		name = owner
 		owner = w.bus.User()
 	}
-	waits := func(c *v1.Consumer) bool {
-		return c.User == owner && c.Name == name && c.Waiting > 0 && names.Matches(w.filter, c.Subject)
+	left := noJobs
+	note := func(listed *v1.ListConsumersResponse) {
+		for _, c := range listed.GetConsumers() {
+			switch {
+			case c.User != owner || c.Name != name || !names.Matches(w.filter, c.Subject):
+			case c.Throttled && !w.isParked(c.Subject):
+				left = throttledJobs
+			case c.Waiting > 0:
+				left = max(left, waitingJobs)
+			}
+		}
 	}
+	// Waiting jobs end a worker that has deferred one, so it must first look for throttled jobs in all rooms.
+	goesOn := func() bool { return left == throttledJobs || left == waitingJobs && w.deferred == nil }
 	request := &v1.ListConsumersRequest{OfAllUsers: isShared}
 	if w.room != nil {
 		request.Room = names.ByID(w.room.id)
@@ -158,19 +204,50 @@ func (w *worker) hasWaitingJobs(ctx context.Context) (bool, error) {
 
 	// One call covers all rooms, unless the user has more consumers than it lists.
 	listed, err := w.service.ListConsumers(ctx, request)
-	if isFound := slices.ContainsFunc(listed.GetConsumers(), waits); isFound || !listed.GetMore() {
-		return isFound, err
+	if note(listed); goesOn() || !listed.GetMore() {
+		return left, err
 	}
 	rooms, err := w.bus.Rooms(ctx, w.filter)
 	for _, room := range rooms {
 		request.Room = names.BySubject(room.Subject)
 		// Other errors mean that the room is gone, or is of a kind that has no consumers for this user.
 		listed, err := w.service.ListConsumers(ctx, request)
-		if err != nil && fault.IsTransient(err) || slices.ContainsFunc(listed.GetConsumers(), waits) {
-			return err == nil, err
+		if err != nil && fault.IsTransient(err) {
+			return noJobs, err
+		}
+		if note(listed); goesOn() {
+			break
 		}
 	}
-	return false, err
+	return left, err
+}
+
+// checkedRate returns the rate to send, if one was given. Older nodes would ignore it, and apply the other settings.
+func (w *worker) checkedRate(ctx context.Context) (*v1.Rate, error) {
+	r := w.rate
+	switch {
+	case r == nil:
+		return nil, nil
+	case strings.Contains(w.name, "/"):
+		err := fault.New(fault.Invalid, "consumer %s: found a Rate, which only the owner's workers can set", w.name)
+		return nil, fault.Advise(err, "leave the option out; the rate that the owner sets holds for all workers")
+	case *r != rate{} && (r.count < 1 || r.count > rateCountMax || r.period < ratePeriodMin || r.period > ratePeriodMax):
+		const problem = "consumer %s: the rate is %d per %v, expected 1 to %d per 1s to 24h, or Rate(0, 0) for none"
+		return nil, fault.New(fault.Invalid, problem, w.name, r.count, r.period, rateCountMax)
+	}
+
+	status, err := v1.NewClusterServiceClient(w.bus.conn).GetStatus(ctx, &v1.GetStatusRequest{})
+	if err != nil {
+		return nil, fault.Harmless(err)
+	}
+	for _, node := range status.Nodes {
+		if node.Reachable && node.FeatureLevel < rateLevel {
+			const problem = "consumer %s: node %s has version %s, which cannot limit a rate; nothing was changed"
+			err := fault.New(fault.VersionSkew, problem, w.name, node.Name, node.Version)
+			return nil, fault.Advise(err, "upgrade the node first")
+		}
+	}
+	return &v1.Rate{Count: uint32(r.count), PeriodMs: uint64(r.period.Milliseconds())}, nil
 }
 
 func (w *worker) create(ctx context.Context) (err error) {
@@ -183,6 +260,10 @@ func (w *worker) create(ctx context.Context) (err error) {
 	}
 	if w.ackWait < 0 || w.retryPause < 0 || w.deliveriesMax < 0 {
 		return fault.New(fault.Invalid, "consumer %s: found a negative setting, expected positive ones", w.name)
+	}
+	limit, err := w.checkedRate(ctx)
+	if err != nil {
+		return err
 	}
 	if w.room == nil && names.IsSubject(w.filter) {
 		if w.room, err = w.bus.Room(ctx, w.filter); err != nil {
@@ -206,13 +287,14 @@ func (w *worker) create(ctx context.Context) (err error) {
 			Settings:   settings,
 			Start:      earliest,
 			KeepsUnset: true,
+			Rate:       limit,
 		})
 	default:
 		_, err = v1.NewWorkServiceClient(w.bus.conn).ChangeFilter(ctx, &v1.ChangeFilterRequest{
 			Filter:       w.filter,
 			Name:         w.name,
 			Kind:         v1.ChangeFilterRequest_KIND_PUT,
-			Change:       &v1.ConsumerChange{Settings: settings},
+			Change:       &v1.ConsumerChange{Settings: settings, Rate: limit},
 			FromEarliest: true,
 		})
 	}
@@ -229,10 +311,14 @@ func (w *worker) round(ctx context.Context, mayWait bool) (int, error) {
 		return w.fetch(ctx, w.room.id, waitMs)
 	}
 
-	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs}
+	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs, ParkedRoomIds: w.parkedRooms()}
 	found, err := v1.NewWorkServiceClient(w.bus.conn).FindWork(ctx, request)
 	total := 0
 	for _, room := range found.GetRoomIds() {
+		// Older nodes also name the parked rooms.
+		if _, isParked := w.parked[string(room)]; isParked {
+			continue
+		}
 		count, err := w.fetch(ctx, string(room), 0)
 		if err != nil && !fault.IsGone(err) && !errors.Is(err, fault.ConsumerNotFound) {
 			return total, err
@@ -286,9 +372,13 @@ func (w *worker) fetch(ctx context.Context, room string, waitMs uint64) (int, er
 		FetchId:  rand.Uint64() | 1,
 	}
 	answer, err := w.service.Fetch(lasting, request)
-	deliveries := answer.GetBatch().GetDeliveries()
-	if err != nil || len(deliveries) == 0 {
+	if err != nil {
 		return 0, err
+	}
+	w.noteMissed(ctx, room, answer)
+	deliveries := answer.GetBatch().GetDeliveries()
+	if len(deliveries) == 0 {
+		return 0, nil
 	}
 	if string(answer.Batch.RoomId) != room || len(deliveries) > free || len(answer.Deliveries) != len(deliveries) {
 		return 0, fault.New(fault.Corrupt, "fetch from %s: a node has delivered the wrong jobs", w.filter)
@@ -305,15 +395,29 @@ func (w *worker) fetch(ctx context.Context, room string, waitMs uint64) (int, er
 	if answer.Confirm && ctx.Err() == nil {
 		err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", deliveries...)
 	}
+	var unreadable []*Message
 	for i, delivery := range deliveries {
 		var m *Message
 		if err == nil && ctx.Err() == nil && delivery.GetMessage() != nil {
 			m, err = w.bus.receive(lasting, w.reader, answer.Batch, delivery, false)
 		}
+		if refusal := w.refusalOfRoom(m, err); refusal != nil {
+			held.park(lasting, refusal, deliveries[i:])
+			err = nil
+			break
+		}
 		if m == nil {
 			held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, 0, "", deliveries[i:]...)
 			break
 		}
+		if w.deferred != nil && w.deferred.place == (place{room, m.Sequence}) {
+			w.deferred = nil
+		}
+		if m.unreadable != nil {
+			unreadable = append(unreadable, m)
+			continue
+		}
+
 		m.history = answer.GetHistory()
 		m.Deliveries = int(answer.Deliveries[i])
 		free--
@@ -322,7 +426,7 @@ func (w *worker) fetch(ctx context.Context, room string, waitMs uint64) (int, er
 			held.work(context.WithoutCancel(ctx), m, delivery)
 		})
 	}
-	return len(deliveries), err
+	return len(deliveries), cmp.Or(err, held.settleUnreadable(lasting, unreadable))
 }
 
 // lease is the right to the jobs of one fetch.
@@ -333,20 +437,6 @@ type lease struct {
 }
 
 func (l lease) work(ctx context.Context, m *Message, job *v1.Delivery) {
-	if err := m.unreadable; err != nil {
-		slog.Warn("unibus: a job cannot be read", "error", err)
-		if err.Code == fault.Corrupt {
-			l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, "unreadable: "+err.Refusal, job)
-		} else {
-			l.deferred.Store(m)
-			l.settle(ctx, v1.Settlement_OUTCOME_RELEASE, missingKeyDelayMs, "", job)
-		}
-		return
-	}
-	if deferred := l.deferred.Load(); deferred != nil && deferred.room == m.room && deferred.Sequence == m.Sequence {
-		l.deferred.CompareAndSwap(deferred, nil)
-	}
-
 	extending, stop := context.WithCancel(ctx)
 	var extender sync.WaitGroup
 	extender.Go(func() { l.extend(extending, job) })
@@ -358,7 +448,7 @@ func (l lease) work(ctx context.Context, m *Message, job *v1.Delivery) {
 	case result.isDead:
 		l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, result.reason, job)
 	case result.reason != "":
-		l.settle(ctx, v1.Settlement_OUTCOME_NAK, 0, result.reason, job)
+		l.settle(ctx, v1.Settlement_OUTCOME_NAK, result.delayMs, result.reason, job)
 	default:
 		l.settle(ctx, v1.Settlement_OUTCOME_ACK, 0, "", job)
 	}
@@ -387,7 +477,7 @@ func (l lease) settle(
 func (l lease) report(
 	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
 ) error {
-	request := &v1.AckRequest{Room: l.room, Name: l.name, History: l.fetched.History}
+	request := &v1.AckRequest{Room: l.room, Name: l.name, History: l.fetched.History, LongDelays: true}
 	for _, job := range jobs {
 		settlement := &v1.Settlement{FirstSequence: job.Sequence, Outcome: result, DelayMs: delayMs}
 		request.Settlements = append(request.Settlements, settlement)

@@ -215,6 +215,8 @@ class Driver:
                 raise RuntimeError(f"cannot handle {job.body!r}")
             if job.body.startswith(b"dead"):
                 raise unibus.DeadLetter("the job asks for it")
+            if job.body.startswith(b"retry ") and job.deliveries == 1:
+                raise unibus.RetryIn(int(job.body.removeprefix(b"retry ")) / 1000, "busy")
             if job.body.startswith(b"hang"):
                 await asyncio.Event().wait()
 
@@ -225,8 +227,15 @@ class Driver:
             ack_wait=seconds(request, "ack_wait_ms"),
             retry=seconds(request, "retry_ms"),
             deliveries_max=request["deliveries_max"],
+            rate=request.get("rate"),
         )
-        await consumer.run(handle, parallel=request["parallel"], timeout=seconds(request, "timeout_ms"), stop=stop)
+        await consumer.run(
+            handle,
+            parallel=request["parallel"],
+            timeout=seconds(request, "timeout_ms"),
+            until_empty=request.get("until_empty", False),
+            stop=stop,
+        )
 
     async def do_serve(self, request: Fields) -> None:
         async def upper(message: unibus.Message) -> bytes:

@@ -23,7 +23,7 @@ type request struct {
 
 	ID, Target                                          int64
 	Op, Profile, Room, Filter, User, Prefix, Name, Path string
-	Consumer, Position, To                              string
+	Consumer, Position, To, Rate                        string
 	Role                                                unibus.Role
 	Encrypted, Stored, Signed, Quiet                    bool
 	Body                                                []byte
@@ -34,6 +34,7 @@ type request struct {
 
 	ShareHistory  bool         `json:"share_history"`
 	UntilEnd      bool         `json:"until_end"`
+	UntilEmpty    bool         `json:"until_empty"`
 	MessageID     *string      `json:"message_id"`
 	InFlight      int          `json:"in_flight"`
 	DeliveriesMax int          `json:"deliveries_max"`
@@ -321,6 +322,10 @@ func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
 		}
 		d.write(q, "item", object{"job": job})
 		time.Sleep(q.Delay.duration())
+		var delay milliseconds
+		if _, err := fmt.Sscanf(string(body), "retry %d", &delay); err == nil && m.Deliveries == 1 {
+			return unibus.RetryIn(delay.duration(), "busy")
+		}
 		switch {
 		case bytes.HasPrefix(body, []byte("raise")):
 			return fmt.Errorf("cannot handle %s", body)
@@ -332,11 +337,24 @@ func (d *driver) work(ctx context.Context, bus *unibus.Bus, q request) error {
 		}
 		return err
 	}
-	consumer := bus.Consumer(q.Filter, q.Consumer,
+
+	settings := []unibus.ConsumerOption{
 		unibus.AckWait(q.AckWait.duration()),
 		unibus.RetryPause(q.Retry.duration()),
-		unibus.DeliveriesMax(q.DeliveriesMax))
-	return consumer.Run(ctx, handle, unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration()))
+		unibus.DeliveriesMax(q.DeliveriesMax),
+	}
+	if q.Rate != "" {
+		var count, seconds int
+		if _, err := fmt.Sscanf(q.Rate, "%d/%ds", &count, &seconds); err != nil && q.Rate != "none" {
+			return err
+		}
+		settings = append(settings, unibus.Rate(count, time.Duration(seconds)*time.Second))
+	}
+	options := []unibus.WorkOption{unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration())}
+	if q.UntilEmpty {
+		options = append(options, unibus.UntilEmpty())
+	}
+	return bus.Consumer(q.Filter, q.Consumer, settings...).Run(ctx, handle, options...)
 }
 
 func (d *driver) reply(ctx context.Context, q request) (object, error) {

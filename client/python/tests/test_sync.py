@@ -263,16 +263,46 @@ def test_until_empty_waits_for_retries_and_raises_for_a_missing_key(bus):
         if job.deliveries == 1:
             raise ValueError
 
-    room = bus.ensure_room("retry.jobs")
+    room = bus.ensure_room("retry.jobs", share_history=True)
     room.publish(b"job")
     room.consumer("one").run(handle, until_empty=True)
     bus.consumer("retry.>", "all").run(handle, until_empty=True)
     assert deliveries == [1, 2, 1, 2]
 
+    # Bob may have the history, but nobody has shared it.
+    ctl("room", "update", room.subject, "--share-history", "false", "--yes")
     room.add_member("bob")
+    ctl("room", "update", room.subject, "--share-history", "true", "--yes")
     with unibus.sync.connect("bob") as bob, raises("FORBIDDEN") as raised:
         bob.consumer(room.subject, "w").run(handle, until_empty=True)
     assert (raised.value.refusal, raised.value.retry) == ("KEY_PENDING", "after_repair")
+
+
+def test_a_handler_in_a_thread_chooses_its_retry_delay_under_a_rate(plain: unibus.sync.Room) -> None:
+    deliveries = []
+
+    def handle(job: unibus.Job) -> None:
+        deliveries.append(job.deliveries)
+        if job.deliveries == 1:
+            raise unibus.RetryIn(0.01, "busy \ud800")
+
+    plain.publish(b"job")
+    plain.consumer("w", retry=3600, rate="100/s").run(handle, until_empty=True)
+
+    assert deliveries == [1, 2]
+    assert "100/s" in ctl("consumer", "list", plain.subject)
+
+
+def test_bad_retry_delays_and_rates_are_refused(plain: unibus.sync.Room) -> None:
+    for seconds in (-1, math.nan, math.inf, 7 * 24 * 3600 + 1):
+        with raises("INVALID", "7 days"):
+            unibus.RetryIn(seconds)
+    with pytest.raises(TypeError, match="expected a number"):
+        unibus.RetryIn("30")
+    with pytest.raises(TypeError, match="10/s"):
+        plain.consumer("w", rate=10)
+    with raises("INVALID", "10/s"):
+        plain.consumer("w", rate="fast").run(print, until_empty=True)
 
 
 def test_a_worker_that_stops_in_an_outage_says_that_its_handler_has_run(cluster, plain):

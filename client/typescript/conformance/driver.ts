@@ -4,7 +4,7 @@ import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
 import { type Bus, connect, DeadLetter, type Job, type Message, type Pending, type Role, type Room } from "unibus";
-import { type Start, type State, UnibusError } from "unibus";
+import { RetryIn, type Start, type State, UnibusError } from "unibus";
 
 import { isOnState, performOnState, type StateRequest } from "./state.js";
 
@@ -25,6 +25,7 @@ interface Request extends StateRequest {
   position?: string;
   profile?: string;
   quiet?: boolean;
+  rate?: string;
   retry_ms: number;
   role: Role;
   room: string;
@@ -37,6 +38,7 @@ interface Request extends StateRequest {
   target: number;
   timeout_ms?: number;
   to: string;
+  until_empty?: boolean;
   until_end: boolean;
   user: string;
 }
@@ -136,13 +138,17 @@ function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> 
     if (text.startsWith("dead")) {
       throw new DeadLetter("given up");
     }
+    if (text.startsWith("retry ") && deliveries === 1) {
+      throw new RetryIn(Number(text.slice("retry ".length)), "busy");
+    }
     if (text.startsWith("hang")) {
       await setTimeout(2 ** 31 - 1, undefined, { signal: job.signal });
     }
   };
   const settings = { ackWait: request.ack_wait_ms, retry: request.retry_ms, deliveriesMax: request.deliveries_max };
-  const consumer = bus().consumer(request.filter, request.consumer, settings);
-  return consumer.run(handle, { parallel: request.parallel, timeout: request.timeout_ms, signal });
+  const consumer = bus().consumer(request.filter, request.consumer, { ...settings, rate: request.rate });
+  const { parallel, timeout_ms: timeout, until_empty: untilEmpty } = request;
+  return consumer.run(handle, { parallel, timeout, untilEmpty, signal });
 }
 
 async function reply(request: Request, signal: AbortSignal): Promise<object> {

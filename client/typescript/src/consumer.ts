@@ -18,12 +18,14 @@ export interface ConsumerOptions {
   retry?: number | undefined;
   /** Deliveries after which a job becomes a dead letter. */
   deliveriesMax?: number | undefined;
+  /** Limits the deliveries in each room for all workers together, such as `"10/s"`. `"none"` removes the limit. */
+  rate?: string | undefined;
 }
 
 export interface RunOptions extends HandlerOptions {
   /**
-   * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs, and
-   * throws if a job that cannot be decrypted is left.
+   * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs and
+   * for the rate, and throws if a job that waits for its key is left.
    */
   untilEmpty?: boolean | undefined;
 }
@@ -44,8 +46,8 @@ export class Consumer {
     options: ConsumerOptions,
     pinned?: Destination,
   ) {
-    known(options, "start", "key", "ackWait", "retry", "deliveriesMax");
-    const { start = "earliest", key, ackWait, retry, deliveriesMax } = options;
+    known(options, "start", "key", "ackWait", "retry", "deliveriesMax", "rate");
+    const { start = "earliest", key, ackWait, retry, deliveriesMax, rate } = options;
     this.#settings = {
       filter: text("filter", filter),
       pinned,
@@ -55,6 +57,7 @@ export class Consumer {
       ack_wait_ms: milliseconds("ackWait", ackWait),
       retry_ms: milliseconds("retry", retry),
       deliveries_max: deliveriesMax === undefined ? deliveriesMax : integer("deliveriesMax", deliveriesMax, 1),
+      rate: rate === undefined ? rate : text("rate", rate),
     };
     this.#engine = engine;
     this.#respond = respond;
@@ -64,6 +67,7 @@ export class Consumer {
   /**
    * Creates the consumer unless it exists, and calls the handler for each job. The job is acknowledged when the handler
    * returns or its promise resolves. It is retried if the handler throws, and given up if it throws a `DeadLetter`.
+   * A `RetryIn` chooses the delay of the retry.
    */
   async run(handler: (job: Job) => unknown, options: RunOptions = {}): Promise<void> {
     callable("handler", handler);

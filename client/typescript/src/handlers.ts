@@ -1,6 +1,6 @@
 // Runs the handlers of a worker or service, and reports their results to the library.
 
-import { callable, integer, milliseconds, typeName } from "./arguments.js";
+import { callable, integer, milliseconds, typeName, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
 import { DeadLetter, type Failure, UnibusError } from "./errors.js";
@@ -9,6 +9,24 @@ import { watch } from "./signals.js";
 
 /** The time that a Rust worker allows a job. Without a limit, a hung handler would keep its job for ever. */
 const TIMEOUT_MS = 3_600_000;
+/** The nodes delay a job for at most 7 days. */
+const DELAY_MS_MAX = 604_800_000;
+
+/** A handler throws this to choose the delay of its job's retry. The delivery counts, and nodes can read the reason. */
+export class RetryIn extends Error {
+  override name = "RetryIn";
+  /** Milliseconds before the next delivery. */
+  readonly delay: number;
+
+  /** Throws `INVALID` unless `delay` is a number of milliseconds from 0 to 7 days. */
+  constructor(delay: number, reason = "the handler asked for a retry") {
+    super(reason);
+    if (!Number.isFinite(delay) || delay < 0 || delay > DELAY_MS_MAX) {
+      throw wrong("delay of RetryIn", `0 to ${DELAY_MS_MAX} milliseconds (7 days)`, delay);
+    }
+    this.delay = Math.ceil(delay);
+  }
+}
 
 export interface HandlerOptions {
   /** Maximum number of handlers that run at a time. The default is 1. */
@@ -19,7 +37,7 @@ export interface HandlerOptions {
   signal?: AbortSignal | undefined;
   /** Called once messages can arrive. */
   onReady?: (() => void) | undefined;
-  /** Takes the errors of handlers, and of messages that cannot be decrypted. The default prints to standard error. */
+  /** Takes the errors of handlers, and reports of unreadable or missed jobs. The default prints to standard error. */
   onError?: ((error: unknown, job?: Job) => void) | undefined;
 }
 
@@ -142,8 +160,12 @@ class Pool {
   }
 
   /** Nodes and requesters learn only the type of an error, because its text may quote an encrypted message. */
-  #verdict(error: unknown): { outcome: "dead" | "failed"; reason: string } {
-    return error instanceof DeadLetter && this.#duty.request.op === "work"
+  #verdict(error: unknown): { outcome: "dead" | "failed"; reason: string; delay_ms?: number } {
+    const isJob = this.#duty.request.op === "work";
+    if (isJob && error instanceof RetryIn) {
+      return { outcome: "failed", reason: error.message.toWellFormed(), delay_ms: error.delay };
+    }
+    return isJob && error instanceof DeadLetter
       ? { outcome: "dead", reason: error.message.toWellFormed() }
       : { outcome: "failed", reason: typeName(error).toWellFormed() };
   }

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { setTimeout } from "node:timers/promises";
 
-import { DeadLetter, type Job, type Room } from "unibus";
+import { DeadLetter, type Job, RetryIn, type Room } from "unibus";
 
 import { check, ctl, failure, latch, newRoom } from "./cluster.js";
 
@@ -178,4 +178,16 @@ check("untilEmpty waits for the retry of a failed job", async () => {
   await room.consumer("w").run(handle, { untilEmpty: true, onError: () => undefined });
 
   assert.deepEqual(deliveries, [1, 2]);
+});
+
+check("bad retry delays and rates are refused", async () => {
+  const room = await newRoom();
+  for (const delay of [-1, NaN, Infinity, 604_800_001, "30" as never]) {
+    assert.throws(() => new RetryIn(delay), { code: "INVALID", message: /7 days/ });
+  }
+  assert.throws(() => room.consumer("w", { rate: 10 as never }), { code: "INVALID", message: /rate/ });
+
+  const run = room.consumer("w", { rate: "fast" }).run(() => undefined, { untilEmpty: true });
+
+  await assert.rejects(run, { code: "INVALID", message: /10\/s/ });
 });

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use unibus_client::proto::id::{ConsumerName, RoomId};
-use unibus_client::proto::v1::ConsumerSettings;
-use unibus_client::{ConsumerUpdate, Error, ErrorCode, Job, JobError, Received, Unibus, WorkerEvent};
+use unibus_client::proto::limits::DELAY_MS_MAX;
+use unibus_client::proto::v1::{ConsumerSettings, Rate};
+use unibus_client::{ConsumerUpdate, Error, ErrorCode, Job, JobError, Notice, Received, Unibus, WorkerEvent};
 
 use super::calls::parse_filter;
 use super::destination::Destination;
@@ -74,11 +75,24 @@ impl Host {
     }
 
     async fn work_on(self, job: Job) -> Result<(), JobError> {
-        let (Settle { outcome, reason, .. }, _) = self.handle(job.message, job.deliveries, Some(job.position)).await;
-        match outcome {
-            Outcome::Done => Ok(()),
-            Outcome::Failed => Err(JobError::retry(reason)),
-            Outcome::Dead => Err(JobError::dead_letter(reason)),
+        let replies = self.replies.clone();
+        let (settle, _) = self.handle(job.message, job.deliveries, Some(job.position)).await;
+        let Settle { task, outcome, reason, delay_ms, .. } = settle;
+        match (outcome, delay_ms) {
+            (Outcome::Done, _) => Ok(()),
+            (Outcome::Dead, _) => Err(JobError::dead_letter(reason)),
+            (Outcome::Failed, None) => Err(JobError::retry(reason)),
+            (Outcome::Failed, Some(delay_ms @ ..=DELAY_MS_MAX)) => {
+                Err(JobError::retry_in(Duration::from_millis(delay_ms), reason))
+            }
+            (Outcome::Failed, Some(delay_ms)) => {
+                let message = format!(
+                    "settle task {task}: delay_ms is {delay_ms}, expected at most {DELAY_MS_MAX}; \
+                     the job is retried after the consumer's delay"
+                );
+                warn(&replies, &invalid(message));
+                Err(JobError::retry(reason))
+            }
         }
     }
 }
@@ -90,6 +104,14 @@ async fn draining(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>) {
 
 fn warn(replies: &Replies, error: &Error) {
     replies.item(Frame::of(&json!({ "warning": describe_error(error) })));
+}
+
+/// The text of a notice has its own remedy, and the usual one for its code would mislead.
+fn warn_of_notice(replies: &Replies, notice: Notice) {
+    let mut warning = describe_error(&notice.clone().into());
+    warning["message"] = notice.to_string().into();
+    warning["remedy"] = json!(null);
+    replies.item(Frame::of(&json!({ "warning": warning })));
 }
 
 /// Runs a worker until it is drained.
@@ -117,6 +139,7 @@ pub async fn work(
     let counter = recorded.clone();
     let worker = worker.on_event(move |event| match event {
         WorkerEvent::Deferred { message, refusal, .. } => warn(&replies, &Error::unreadable(&message, refusal)),
+        WorkerEvent::Notice(notice) => warn_of_notice(&replies, notice),
         WorkerEvent::Acknowledged { .. } | WorkerEvent::Failed(_) => {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -157,16 +180,29 @@ async fn put_consumer(bus: &Unibus, work: &Work) -> Result<(), Error> {
         deliveries_max: work.deliveries_max.unwrap_or_default(),
         ..ConsumerSettings::default()
     };
+    let rate = work.rate.as_deref().map(str::parse::<Rate>).transpose();
+    let rate = rate.map_err(|why| invalid(format!("consumer {name}: {why}")))?;
+
     if let Some(room) = filter.as_subject() {
-        let start = Some(work.start.into());
-        return bus.client().change_ordered_consumer(&room, &name, key, settings, start, false).await.map(drop);
+        let client = bus.client();
+        if let Some(rate) = rate {
+            client.check_consumer_rate(&name, rate).await?;
+        }
+        client.change_ordered_consumer(&room, &name, key, settings, Some(work.start.into()), false).await?;
+        if let Some(rate) = rate {
+            client.set_consumer_rate(&room, &name, rate).await?;
+        }
+        return Ok(());
     }
 
     if !matches!(work.start, Position::Earliest | Position::Latest) {
         return Err(invalid(format!("consumer {name} over {filter}: expected the start `earliest` or `latest`")));
     }
-    let update =
+    let mut update =
         ConsumerUpdate::default().settings(settings).key(key).earliest(matches!(work.start, Position::Earliest));
+    if let Some(rate) = rate {
+        update = update.rate(rate);
+    }
     bus.client().put_filter_consumer(&filter, &name, update).await
 }
 

@@ -98,6 +98,7 @@ pub struct Work {
     pub ack_wait_ms: Option<u64>,
     pub retry_ms: Option<u64>,
     pub deliveries_max: Option<u32>,
+    pub rate: Option<String>,
     pub parallel: usize,
     pub timeout_ms: Option<u64>,
     pub until_empty: bool,
@@ -127,6 +128,8 @@ pub struct Settle {
     /// Nodes can read the reason of a job.
     #[serde(default)]
     pub reason: String,
+    /// Replaces the consumer's retry delay for a job that has failed.
+    pub delay_ms: Option<u64>,
     #[serde(default)]
     pub headers: Headers,
 }

@@ -125,6 +125,14 @@ func (r *Reader) Expect(id, subject string, protection Protection) {
 	r.rooms[id] = &readRoom{subject: subject, protection: protection, state: r.keys.state(id), readFrom: math.MaxUint64}
 }
 
+// Forget makes the reader look a room up again for its next message.
+func (r *Reader) Forget(id string) { delete(r.rooms, id) }
+
+// UsesLetters reports whether a room sent its keys in letters when the reader looked it up.
+func (r *Reader) UsesLetters(id string) bool {
+	return r.rooms[id] != nil && r.rooms[id].protection == Letters
+}
+
 func (r *Reader) room(ctx context.Context, id, subject string) (*readRoom, error) {
 	if r.rooms[id] == nil {
 		// The lookup is by id, because the subject may stand for another room by now.

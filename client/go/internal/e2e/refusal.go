@@ -36,6 +36,9 @@ var explanations = map[Refusal]string{
 	Stale:        "it was sent minutes ago by its sender's clock, or before the members changed",
 }
 
+// Reason returns the name of the refusal with its explanation, for a dead letter.
+func (r Refusal) Reason() string { return string(r) + ": " + explanations[r] }
+
 // because returns the error for something that cannot be read.
 func (r Refusal) because(what, why string) *fault.Error {
 	err := fault.New(fault.Corrupt, "%s cannot be read: %s", what, why)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from . import sync
 from ._async_bus import Bus, Consumer, Room, Subscription, connect
 from ._async_state import Lock, State, Watch
-from ._errors import Cut, DeadLetter, Error
+from ._errors import Cut, DeadLetter, Error, RetryIn
 from ._state import Change, Entry, Fence, Removed, Schedule, Snapshot, Written
 from ._values import Ack, File, Job, Member, Message, Reply, StoredFile
 
@@ -35,6 +35,7 @@ __all__ = [
     "Message",
     "Removed",
     "Reply",
+    "RetryIn",
     "Room",
     "Schedule",
     "Snapshot",

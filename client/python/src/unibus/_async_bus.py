@@ -98,12 +98,15 @@ class Bus:
         ack_wait: float | None = None,
         retry: float | None = None,
         deliveries_max: int | None = None,
+        rate: str | None = None,
     ) -> Consumer:
         """Describes a work queue over all rooms that match a filter. `run` creates it at `start` unless it exists.
 
-        An existing consumer keeps its position, and the settings that are not given here.
+        An existing consumer keeps its position, and the settings that are not given here. `rate`, such as "10/s"
+        or "600/m", limits the deliveries in each room for all workers together, and "none" removes the limit.
         """
-        return Consumer(self._connection, _requests.consumer(filter, name, start, key, ack_wait, retry, deliveries_max))
+        fields = _requests.consumer(filter, name, start, key, ack_wait, retry, deliveries_max, rate)
+        return Consumer(self._connection, fields)
 
     async def close(self, timeout: float = 10) -> None:
         """Waits for the publishes in flight, releases the locks, and ends all other calls.
@@ -183,9 +186,10 @@ class Room(BaseRoom):
         ack_wait: float | None = None,
         retry: float | None = None,
         deliveries_max: int | None = None,
+        rate: str | None = None,
     ) -> Consumer:
         """Describes a work queue of the room, as `Bus.consumer` does."""
-        fields = _requests.consumer(self.subject, name, start, key, ack_wait, retry, deliveries_max)
+        fields = _requests.consumer(self.subject, name, start, key, ack_wait, retry, deliveries_max, rate)
         return Consumer(self._connection, fields | {"pinned": self._to})
 
     async def request(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
@@ -316,9 +320,11 @@ class Consumer:
     ) -> None:
         """Calls `handler` for each job, and sets `ready` once the consumer exists.
 
-        A handler that returns acknowledges its job. If it raises or exceeds `timeout`, the job is retried, and
-        `DeadLetter` gives the job up. After `stop` is set, the running handlers finish and the call returns.
-        `until_empty` waits for retries before it returns, and raises if a job that cannot be decrypted is left.
+        A handler that returns acknowledges its job. If it raises or exceeds `timeout`, the job is retried.
+        `RetryIn` chooses the delay of that retry, and `DeadLetter` gives the job up.
+
+        After `stop` is set, the running handlers finish and the call returns.
+        `until_empty` waits for retries and for the rate, and raises if a job that waits for its key is left.
         Cancelling the call cancels the handlers, whose jobs are delivered again.
         """
         request = _requests.work(self._fields, parallel, timeout, until_empty)

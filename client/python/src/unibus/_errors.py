@@ -6,6 +6,9 @@ from typing import Literal
 
 log = logging.getLogger("unibus")
 
+# The nodes delay a job for at most this many seconds.
+DELAY_MAX = 7 * 24 * 3600
+
 
 class Error(Exception):
     """An error of a node or of the client."""
@@ -70,6 +73,27 @@ class DeadLetter(Exception):
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
+
+
+class RetryIn(Exception):
+    """Raised by a worker's handler to have its job delivered again after `seconds`, at most 7 days.
+
+    The delivery counts towards `deliveries_max`. The nodes can read the reason, also in an encrypted room.
+    """
+
+    def __init__(self, seconds: float, reason: str = "the handler asked for a retry") -> None:
+        if not isinstance(seconds, (int, float)):
+            raise TypeError(f"RetryIn: seconds is of type {type(seconds).__name__}; expected a number")
+        if not isinstance(reason, str):
+            raise TypeError(f"RetryIn: reason is of type {type(reason).__name__}; expected a str")
+        if not 0 <= seconds <= DELAY_MAX:
+            raise Error("INVALID", f"RetryIn: seconds is {seconds}; expected 0 to {DELAY_MAX}, which is 7 days")
+        super().__init__(seconds, reason)
+        self.seconds = seconds
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return self.reason
 
 
 class Unseen:

@@ -96,8 +96,11 @@ def consumer(
     ack_wait: float | None,
     retry: float | None,
     deliveries_max: int | None,
+    rate: str | None,
 ) -> Fields:
     """Returns the fields of the call `work` that describe its consumer."""
+    if rate is not None and not isinstance(rate, str):
+        raise TypeError(f"rate is of type {type(rate).__name__}; expected a str such as '10/s'")
     return {
         "filter": filter,
         "consumer": name,
@@ -106,6 +109,7 @@ def consumer(
         "ack_wait_ms": milliseconds("ack_wait", ack_wait),
         "retry_ms": milliseconds("retry", retry),
         "deliveries_max": count("deliveries_max", deliveries_max),
+        "rate": rate,
     }
 
 

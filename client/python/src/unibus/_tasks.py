@@ -1,10 +1,11 @@
 """Reports to the library how the handler of a job or request has ended."""
 
 import inspect
+import math
 from typing import Any
 
 from ._engine import Item, Stream
-from ._errors import DeadLetter, Error, log
+from ._errors import DeadLetter, Error, RetryIn, log
 from ._requests import encode, to_bytes
 from ._values import Job, Message
 
@@ -15,7 +16,7 @@ def check_handler(handler: object) -> None:
 
 
 def log_warning(fields: dict[str, Any]) -> None:
-    """Logs a job or request that cannot be decrypted."""
+    """Logs jobs or requests that do not reach the handler."""
     log.warning("%s", Error(**fields))
 
 
@@ -40,12 +41,18 @@ class Task:
 
     def fail(self, error: BaseException) -> None:
         """Reports only the type of an error, because its text may quote an encrypted message."""
+        delay_ms = None
         if self._is_job and isinstance(error, DeadLetter):
             outcome = "dead"
             reason = str(error).encode(errors="replace").decode()
             log.warning("%r is given up as a dead letter: %s", self.message, reason)
+        elif self._is_job and isinstance(error, RetryIn):
+            outcome = "failed"
+            reason = str(error).encode(errors="replace").decode()
+            delay_ms = math.ceil(error.seconds * 1000)
+            log.warning("the handler of %r asks for a retry in %s s: %s", self.message, error.seconds, reason)
         else:
             outcome = "failed"
             reason = type(error).__name__
             log.error("the handler of %r has failed", self.message, exc_info=error)
-        self._stream.send(encode("settle", task=self.id, outcome=outcome, reason=reason))
+        self._stream.send(encode("settle", task=self.id, outcome=outcome, reason=reason, delay_ms=delay_ms))
