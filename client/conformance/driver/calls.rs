@@ -14,10 +14,11 @@ use tokio::sync::{OnceCell, oneshot};
 use tokio::time::sleep;
 use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::SubjectFilter;
-use unibus_client::proto::v1::{ConsumerSettings, Room, RoomMember, RoomPolicy, RoomRole};
+use unibus_client::proto::v1::{ConsumerSettings, Rate, Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::state::StateError;
 use unibus_client::{
-    ConsumerUpdate, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Start, Unibus,
+    ConsumerUpdate, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Start,
+    Unibus, WorkerEvent,
 };
 
 use crate::protocol::{Call, Output, Position, PublishMany, Role, Subscribe, Work, encode};
@@ -214,14 +215,25 @@ impl Driver {
             deliveries_max: work.deliveries_max,
             ..ConsumerSettings::default()
         };
+        let rate = work.rate.as_deref().map(str::parse::<Rate>).transpose().map_err(invalid)?;
         if let Some(room) = filter.as_subject() {
             bus.client().change_consumer(&room, &name, settings, Some(Start::Earliest), false).await?;
+            if let Some(rate) = rate {
+                bus.client().set_consumer_rate(&room, &name, rate).await?;
+            }
         } else {
-            let update = ConsumerUpdate::default().settings(settings).earliest(true);
+            let mut update = ConsumerUpdate::default().settings(settings).earliest(true);
+            if let Some(rate) = rate {
+                update = update.rate(rate);
+            }
             bus.client().put_filter_consumer(&filter, &name, update).await?;
         }
 
-        bus.worker(&work.filter, &work.consumer)
+        let mut worker = bus.worker(&work.filter, &work.consumer).on_event(log_warning);
+        if work.until_empty {
+            worker = worker.until_done();
+        }
+        worker
             .parallel(work.parallel)
             .job_timeout(Duration::from_millis(work.timeout_ms))
             .shutdown_on(stop)
@@ -335,6 +347,14 @@ fn describe_message(message: &Received, unreadable: Option<Error>) -> Value {
     })
 }
 
+fn log_warning(event: WorkerEvent) {
+    match event {
+        WorkerEvent::Deferred { message, refusal, .. } => eprintln!("{}", Error::unreadable(&message, refusal)),
+        WorkerEvent::Notice(notice) => eprintln!("{notice}"),
+        _ => {}
+    }
+}
+
 async fn handle(job: Job, delay: Duration, output: Output) -> Result<(), JobError> {
     let Received { subject, sequence, body, .. } = job.message;
     output.item(json!({
@@ -347,6 +367,10 @@ async fn handle(job: Job, delay: Duration, output: Output) -> Result<(), JobErro
     }
     if body.starts_with(b"dead") {
         return Err(JobError::dead_letter("the job asked for it"));
+    }
+    if let Some(delay_ms) = body.strip_prefix(b"retry ").filter(|_| job.deliveries == 1) {
+        let delay_ms = String::from_utf8_lossy(delay_ms).parse::<u64>()?;
+        return Err(JobError::retry_in(Duration::from_millis(delay_ms), "busy"));
     }
     if body.starts_with(b"hang") {
         std::future::pending::<()>().await;

@@ -130,6 +130,9 @@ pub struct Work {
     pub ack_wait_ms: u64,
     pub retry_ms: u64,
     pub deliveries_max: u32,
+    pub rate: Option<String>,
+    #[serde(default)]
+    pub until_empty: bool,
     #[serde(default)]
     pub delay_ms: u64,
 }

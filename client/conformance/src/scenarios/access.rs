@@ -38,8 +38,7 @@ pub async fn late_joiner(sdk: &Sdk<'_>) -> Checked {
     same("the first job that reaches the handler", text(&call.item("job").await?), "after")?;
     joiner.cancel(call).await?.ok()?;
     let consumer = sdk.consumer(sdk.service, &closed).await?;
-    let is_open = consumer["acked_to"].as_u64().is_some_and(|first_open| first_open <= early);
-    require(is_open && consumer["dead"] == 0, format!("the unreadable job was settled: {consumer}"))
+    same("unreadable jobs that are set aside, and dead", [&consumer["set_aside"], &consumer["dead"]], [&1, &0])
 }
 
 pub async fn late_history(sdk: &Sdk<'_>) -> Checked {

@@ -7,6 +7,7 @@ mod access;
 mod errors;
 mod faults;
 mod files;
+mod jobs;
 mod keys;
 mod lines;
 mod locks;
@@ -77,6 +78,14 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),
     scenario!("stopped-worker", Quick, each workers::stopped_worker, "A graceful stop finishes the running jobs"),
     scenario!("killed-worker", Quick, each workers::killed_worker, "A killed worker's jobs go to the next one"),
+    scenario!("late-worker", Quick, each jobs::late_worker, "Messages from before a membership are set aside"),
+    scenario!("missing-key", Quick, each jobs::missing_key, "A job waits for its key, and uses up no delivery"),
+    scenario!("forged-job", Quick, each jobs::forged_job, "An unverifiable job is a dead letter, and frees its key"),
+    scenario!("refused-room", Quick, each jobs::refused_room, "A refused room is parked while the others go on"),
+    scenario!("retry-in", Quick, each jobs::retry_in, "A handler chooses the delay of its job's retry"),
+    scenario!("rate", Quick, each jobs::rate, "A rate holds for all workers together, and ends none early"),
+    scenario!("missed-jobs", Quick, each jobs::missed_jobs, "A worker reports the jobs that retention has deleted"),
+    scenario!("bounded-queue", Quick, each jobs::bounded_queue, "A publisher waits for a full room, and loses nothing"),
     scenario!("requests", Quick, all requests::requests, "Everybody calls everybody's service"),
     scenario!("credentials", Quick, each errors::credentials, "Missing or wrong credentials are a clear error"),
     scenario!("bad-input", Quick, each errors::bad_input, "Bad input is refused, and harms no other message"),
