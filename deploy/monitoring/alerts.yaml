@@ -111,6 +111,15 @@ groups:
           summary: "{{ $labels.consumer }} of {{ $labels.user }} in {{ $labels.room }} has given up {{ $value }} messages"
           runbook: runbooks/UnibusConsumerDead.md
 
+      # It ends an hour after the last loss. A purge does not set this time.
+      - alert: UnibusConsumerMissed
+        expr: time() - max by (job, room, user, consumer) (unibus_consumer_missed_timestamp_seconds > 0) < 3600
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.consumer }} of {{ $labels.user }} in {{ $labels.room }}: retention has deleted unfinished messages"
+          runbook: runbooks/UnibusConsumerMissed.md
+
       # For jobs that report once a day. Copy the rule for rooms with another rhythm, with room="..." in both.
       - alert: UnibusRoomSilent
         expr: max by (job, room) (unibus_room_silent_seconds) > 26 * 3600

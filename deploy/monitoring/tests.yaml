@@ -216,6 +216,23 @@ tests:
               summary: "workers of alice in ops.jobs has given up 3 messages"
               runbook: runbooks/UnibusConsumerDead.md
 
+  # A purge after 2 minutes, and a loss to retention after 10.
+  - name: UnibusConsumerMissed
+    interval: 1m
+    input_series:
+      - { series: 'unibus_consumer_missed{instance="a:1", job="unibus", room="ops.jobs", user="alice", consumer="workers"}', values: '0x1 5x7 95x70' }
+      - { series: 'unibus_consumer_missed_timestamp_seconds{instance="a:1", job="unibus", room="ops.jobs", user="alice", consumer="workers"}', values: '0x9 600x70' }
+    alert_rule_test:
+      - { alertname: UnibusConsumerMissed, eval_time: 9m, exp_alerts: [] }
+      - alertname: UnibusConsumerMissed
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: unibus, room: ops.jobs, user: alice, consumer: workers }
+            exp_annotations:
+              summary: "workers of alice in ops.jobs: retention has deleted unfinished messages"
+              runbook: runbooks/UnibusConsumerMissed.md
+      - { alertname: UnibusConsumerMissed, eval_time: 75m, exp_alerts: [] }
+
   # A backup at 24 hours is in time, the next one does not come.
   - name: UnibusRoomSilent
     interval: 5m

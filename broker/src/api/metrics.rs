@@ -187,7 +187,8 @@ fn peers(registry: &mut Registry, peers: &[NodeStatus]) {
 
 fn consumers(registry: &mut Registry, figures: &Figures) {
     type Labels = [(&'static str, String); 3];
-    let [waiting, unacked, dead] = std::array::from_fn(|_| Family::<Labels, Integers>::default());
+    let [waiting, unacked, dead, set_aside, missed, missed_at] =
+        std::array::from_fn(|_| Family::<Labels, Integers>::default());
     let oldest = Family::<Labels, Floats>::default();
     for ConsumerFigures { consumer, oldest_ms } in &figures.consumers {
         let Consumer { subject, user, name, .. } = consumer.clone();
@@ -195,6 +196,9 @@ fn consumers(registry: &mut Registry, figures: &Figures) {
         waiting.get_or_create(&labels).set(signed(consumer.undelivered));
         unacked.get_or_create(&labels).set(consumer.unacked.into());
         dead.get_or_create(&labels).set(consumer.dead.into());
+        set_aside.get_or_create(&labels).set(signed(consumer.set_aside));
+        missed.get_or_create(&labels).set(signed(consumer.missed));
+        missed_at.get_or_create(&labels).set(signed(consumer.missed_ms / 1_000));
         if let Some(oldest_ms) = oldest_ms {
             oldest.get_or_create(&labels).set(per(*oldest_ms, 1e3));
         }
@@ -202,6 +206,10 @@ fn consumers(registry: &mut Registry, figures: &Figures) {
     registry.register("consumer_waiting", "Messages that the consumer has yet to deliver for the first time", waiting);
     registry.register("consumer_unacknowledged", "Entries that were delivered and are not acknowledged", unacked);
     registry.register("consumer_dead", "Dead letters of the consumer", dead);
+    registry.register("consumer_set_aside", "Messages from outside the membership that were set aside", set_aside);
+    registry.register("consumer_missed", "Unfinished messages that retention or a purge has deleted", missed);
+    let help = "Unix time at which retention last deleted unfinished messages, or 0; a purge does not set it";
+    registry.register("consumer_missed_timestamp_seconds", help, missed_at);
     registry.register("consumer_oldest_seconds", "Age of the oldest unacknowledged entry", oldest);
 }
 
@@ -293,6 +301,8 @@ mod tests {
             name: "work".into(),
             undelivered: 7,
             unacked: 2,
+            missed: 90,
+            missed_ms: 12_000,
             ..Consumer::default()
         };
         let consumers = vec![ConsumerFigures { consumer, oldest_ms: Some(1_500) }];
@@ -307,6 +317,8 @@ mod tests {
         for line in [
             &*format!("unibus_consumer_waiting{{{room},user=\"alice\",consumer=\"work\"}} 7"),
             &format!("unibus_consumer_oldest_seconds{{{room},user=\"alice\",consumer=\"work\"}} 1.5"),
+            &format!("unibus_consumer_missed{{{room},user=\"alice\",consumer=\"work\"}} 90"),
+            &format!("unibus_consumer_missed_timestamp_seconds{{{room},user=\"alice\",consumer=\"work\"}} 12"),
             &format!("unibus_room_silent_seconds{{{room}}} 90.0"),
             "unibus_watched_rooms{filter=\"ops.*\"} 3",
             "unibus_peer_clock_offset_seconds{peer=\"n2\"} -0.25",

@@ -23,7 +23,7 @@ use unibus_raft_store::env::{Env, Instant, now, timeout};
 use super::Service;
 use super::rooms::consumers::{ToDo, is_message};
 
-/// Most consumers that are reported: those with the largest backlogs.
+/// Maximum number of consumers that are reported for their backlogs, and again for their losses.
 const CONSUMERS_SHOWN: usize = 100;
 /// Most rooms that are reported.
 const ROOMS_SHOWN: usize = 100;
@@ -94,9 +94,13 @@ struct Round {
     complete: Vec<ToDo>,
 }
 
+/// Keeps the largest backlogs, and as many of the latest losses: retention shrinks a backlog by deleting it.
 fn keep_worst(found: &mut Vec<ToDo>) {
     found.sort_by_key(|todo| Reverse(todo.count()));
-    found.truncate(CONSUMERS_SHOWN);
+    let mut others = found.split_off(found.len().min(CONSUMERS_SHOWN));
+    others.retain(|todo| todo.consumer.missed_ms > 0);
+    others.sort_by_key(|todo| Reverse(todo.consumer.missed_ms));
+    found.extend(others.into_iter().take(CONSUMERS_SHOWN));
 }
 
 impl<E: Env> Service<E> {

@@ -94,7 +94,8 @@ pub enum Probe {
     ///
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. The options
     /// --waiting, --oldest and --dead each take either one value, which is the critical threshold, or a warning and a
-    /// critical threshold, such as `100,1000`. Without these options, the command only checks that the consumer exists.
+    /// critical threshold, such as `100,1000`. Without these options, the command checks that the consumer exists,
+    /// and warns if retention has recently deleted messages that it had not finished.
     /// Admins can check the consumers of all users in rooms that they can read.
     #[command(
         before_help = "Examples:
@@ -122,6 +123,10 @@ pub enum Probe {
         /// Report a warning or a critical result if the consumer has more than this many dead letters
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
         dead: Option<Bounds<u64>>,
+        /// Report a warning if retention has deleted unfinished messages within this time; `0s` turns the warning off. A
+        /// purge causes no warning [default: 24h]
+        #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+        missed_within: Option<Duration>,
     },
     /// Checks the health of one node, or of all nodes
     ///

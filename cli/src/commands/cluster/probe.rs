@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use unibus_client::{Client, Error, Item, PageStart, Start, SubscribeOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::MISSED_REPORTED_FOR;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, NodeStatus, Room};
@@ -27,9 +28,10 @@ pub async fn run(probe: &Probe, global: &Global, out: Output) -> Result<Verdict>
     let client = Session::open(global, out)?.client;
     let found = match probe {
         Probe::Room { subject, silent_for } => room(&client, subject, *silent_for).await?,
-        Probe::Consumer { subject, name, user, waiting, oldest, dead } => {
+        Probe::Consumer { subject, name, user, waiting, oldest, dead, missed_within } => {
             let limits = Limits { waiting: *waiting, oldest: *oldest, dead: *dead };
-            consumer(&client, subject, name, user.as_ref(), limits).await?
+            consumer(&client, subject, name, user.as_ref(), limits, missed_within.unwrap_or(MISSED_REPORTED_FOR))
+                .await?
         }
         Probe::Node { which } => {
             let nodes = client.status(None).await.during("check node")?.nodes;
@@ -188,6 +190,7 @@ async fn consumer(
     name: &ConsumerName,
     user: Option<&Handle>,
     limits: Limits,
+    missed_within: Duration,
 ) -> Result<Found> {
     let step = format!("check consumer {name} of {subject}");
     let room = client.room(subject).await.during(&step)?;
@@ -203,7 +206,19 @@ async fn consumer(
     };
     let now_ms = client.node_time_ms().await.during(&step)?;
     let age = oldest.map_or(Duration::ZERO, |oldest| Duration::from_millis(now_ms.saturating_sub(oldest)));
-    Ok(backlog(&consumer, &room, age, limits))
+    let mut found = backlog(&consumer, &room, age, limits);
+
+    let missed_ago = Duration::from_millis(now_ms.saturating_sub(consumer.missed_ms));
+    if consumer.missed_ms > 0 && missed_ago < missed_within {
+        found.verdict = found.verdict.max(Verdict::Warning);
+        found.message += &format!(
+            "; retention deleted unfinished messages {} ago ({} missed in all), so add workers or raise the room's \
+             retention limits",
+            human(missed_ago),
+            consumer.missed
+        );
+    }
+    Ok(found)
 }
 
 /// The consumer of the wanted user; by default the caller's, or else the only one of that name.
@@ -245,8 +260,10 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         Figure::new("oldest", age.as_secs(), "s").within(limits.oldest.map(seconds)),
         Figure::new("dead", dead, "").within(limits.dead),
         Figure::new("with workers", in_hand, ""),
+        Figure::new("missed", consumer.missed, ""),
+        Figure::new("set aside", consumer.set_aside, ""),
     ];
-    let message = format!(
+    let mut message = format!(
         "consumer {} of {}: {} waiting, {in_hand} being processed, {dead} in the dead-letter list; the oldest \
          unacknowledged message is {} old",
         consumer.name,
@@ -254,6 +271,9 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         count(waiting, "message"),
         human(age)
     );
+    if consumer.set_aside > 0 {
+        message += &format!("; {} from outside the membership set aside", count(consumer.set_aside, "message"));
+    }
     let value = json!({
         "subject": room.subject,
         "name": consumer.name,
@@ -261,6 +281,9 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         "waiting": waiting,
         "with_workers": in_hand,
         "dead": dead,
+        "missed": consumer.missed,
+        "last_missed": (consumer.missed_ms > 0).then(|| rfc3339(consumer.missed_ms)),
+        "set_aside": consumer.set_aside,
         "oldest_s": age.as_secs(),
     });
     let verdict = figures.iter().map(Figure::verdict).max().unwrap_or(Verdict::Ok);
