@@ -88,6 +88,12 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses the rate of a consumer, such as `10/s` or `none`.
+pub fn delivery_rate(text: &str) -> Result<unibus_proto::v1::Rate, String> {
+    let rate: unibus_proto::v1::Rate = word(text).parse()?;
+    rate.check().map(|()| rate)
+}
+
 /// Returns whether a name stays in the directory where it is written, and on its line where it is printed.
 pub fn is_plain(name: &str) -> bool {
     let is_one = Path::new(name).file_name().is_some_and(|last| last == name);

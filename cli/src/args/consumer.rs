@@ -7,6 +7,7 @@ use unibus_client::MessageRef;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{DELIVERIES_MAX, UNACKED_MAX};
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::Rate;
 
 use crate::parse::{self, StartAt};
 use crate::place::{self, Place};
@@ -43,6 +44,7 @@ pub enum ConsumerCommand {
   unibusctl consumer put jobs.in workers --ack-wait 5m --deliveries-max 3
   unibusctl consumer put jobs.in workers --from 4711      # continues at this sequence
   unibusctl consumer put jobs.in by-host --key host       # in order for each host
+  unibusctl consumer put jobs.in workers --rate 10/s      # for all workers together
   unibusctl consumer put 'jobs.>' workers                 # in each of these rooms, also later ones
   unibusctl consumer put jobs.in workers --share bob,eve  # their workers take jobs too",
         after_help = "Next: unibusctl consume SUBJECT NAME"
@@ -52,7 +54,9 @@ pub enum ConsumerCommand {
     ///
     /// In the output, the column `backlog` counts messages that have not been delivered yet and have not expired; a file
     /// counts as one. `unacked` counts messages that a worker is processing or that are waiting for a retry. `dead`
-    /// counts dead letters. `oldest` is the age of the oldest unacknowledged message.
+    /// counts dead letters. `oldest` is the age of the oldest unacknowledged message. `missed` counts messages that were
+    /// deleted before a worker finished them. `set aside` counts messages from outside your membership of an encrypted room,
+    /// which your workers cannot decrypt.
     #[command(
         before_help = "Examples:\n  unibusctl consumer list jobs.in\n  unibusctl consumer list 'jobs.>' --json",
         after_help = "Next: unibusctl consume SUBJECT NAME"
@@ -88,7 +92,7 @@ pub enum ConsumerCommand {
     },
     /// Gives up all messages before a sequence number, and leaves later ones as they are
     ///
-    /// Use it for messages that your workers can never decrypt, because they were published before you became a member.
+    /// Use it for messages that always fail, or whose key is lost. It also drops the dead letters before that sequence.
     /// Unlike `consumer reset`, it delivers nothing again. In a work queue (`--retain work`), the room then deletes these
     /// messages unless another consumer needs them.
     #[command(
@@ -301,14 +305,20 @@ pub struct ConsumerPutArgs {
 
     /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
     ///
-    /// Failed messages that are waiting for a retry do not count towards --unacked-max. They have a separate limit:
-    /// while 1,024 messages are waiting for a retry, the consumer delivers no new messages.
+    /// Failed messages that are waiting for a retry do not count towards --unacked-max.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=i64::from(UNACKED_MAX)))]
     pub unacked_max: Option<u32>,
 
     /// Delay before a failed message is delivered again; the delay doubles after each failure [default: 1s]
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub retry: Option<Duration>,
+
+    /// Maximum rate of deliveries for all workers together, such as 10/s, 600/m, 5/10s or 1000/h [default: none]
+    ///
+    /// Deliveries are spread evenly over the period, and retries count too. With a filter, the rate holds for each room
+    /// separately. `none` lifts the limit.
+    #[arg(long, value_name = "COUNT/PERIOD|none", value_parser = parse::delivery_rate)]
+    pub rate: Option<Rate>,
 
     /// Name of the header to use as an ordering key: messages that have the same value in this header are delivered one
     /// at a time, in order
@@ -341,6 +351,9 @@ pub struct ConsumerPutArgs {
 /// Exit code 0 acknowledges the message; after any other exit code, the message is delivered again later. If the
 /// message is a file uploaded with `blob put`, the command gets the file's content on standard input and the file's
 /// name in UNIBUS_FILE.
+///
+/// To choose the delay of the retry, a failing command writes a number of seconds to the file that UNIBUS_RETRY_FILE
+/// names: `echo 30 > "$UNIBUS_RETRY_FILE"; exit 1`.
 ///
 /// Each header of the message is in a variable of its own: the header `trace-id` is in UNIBUS_HEADER_TRACE_ID. The
 /// variable UNIBUS_HEADERS has all headers as JSON, with their exact names.
@@ -399,7 +412,8 @@ pub struct ConsumeArgs {
     ///
     /// If unfinished messages remain when --until-empty ends the worker, it prints how many there are and exits with
     /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, is a dead
-    /// letter, or is held back because the consumer is paused.
+    /// letter, or is held back because the consumer is paused. The worker waits for messages that only the consumer's
+    /// --rate holds back.
     #[arg(long)]
     pub until_empty: bool,
 

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use unibus_client::e2e::Refusal;
-use unibus_client::{Position, Received};
+use unibus_client::{Notice, Position, Received};
 
 use crate::time::rfc3339;
 
@@ -83,6 +83,33 @@ pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
         }
     }
     value
+}
+
+/// The JSON form of a worker's notice.
+pub fn describe_notice(notice: &Notice) -> Value {
+    let mut value = match notice {
+        Notice::SetAside { subject, sequences, .. } => {
+            json!({ "kind": "set_aside", "subject": &**subject, "from": sequences.start, "before": sequences.end })
+        }
+        Notice::Unverified { message, refusal, .. } => describe_unread("unverified", message, *refusal),
+        Notice::Parked { subject, .. } => json!({ "kind": "parked", "subject": &**subject }),
+        Notice::Missed { subject, total, .. } => json!({ "kind": "missed", "subject": &**subject, "total": total }),
+        _ => json!({ "kind": "other" }),
+    };
+    value["message"] = notice.to_string().into();
+    value
+}
+
+/// The JSON form of a deferred job, with the fields of a notice.
+pub fn describe_deferred(message: &Received, refusal: Refusal) -> Value {
+    let Received { subject, sequence, .. } = message;
+    let mut value = describe_unread("deferred", message, refusal);
+    value["message"] = format!("{subject}/{sequence} cannot be decrypted ({refusal}), and is tried again later").into();
+    value
+}
+
+fn describe_unread(kind: &str, message: &Received, refusal: Refusal) -> Value {
+    json!({ "kind": kind, "subject": &*message.subject, "sequence": message.sequence.0, "reason": refusal.as_str() })
 }
 
 #[cfg(test)]

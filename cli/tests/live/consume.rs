@@ -265,3 +265,75 @@ fn mistakes_about_consumers_are_pointed_out() {
     assert_eq!(node.ok("consumer remove jobs.typo by-host"), "by-host\tnot found\n");
     assert_eq!(node.ok("consumer remove 'jobs.>' w"), "w\tremoved\n");
 }
+
+fn state(node: &Node, subject: &str) -> serde_json::Value {
+    let list: serde_json::Value = serde_json::from_str(&node.ok(&format!("consumer list {subject} --json"))).unwrap();
+    list["consumers"][0].clone()
+}
+
+#[test]
+fn a_command_chooses_the_delay_of_its_retry() {
+    let node = Node::start();
+    node.room("jobs.later", "7200 soon");
+    node.ok("consumer put jobs.later w --retry 10m");
+
+    let job = "cat > $UNIBUS_RETRY_FILE; exit 1";
+    let said = node.shell(&format!("mkdir scratch; TMPDIR=scratch u consume jobs.later w --count 2 -- sh -c '{job}'"));
+
+    assert!(said.err.contains("1st of 20: comes again in 2h"), "{said:?}");
+    assert!(said.err.contains("found \"soon\", expected a whole number of seconds"), "{said:?}");
+    assert_eq!(node.shell("ls scratch").out, "");
+    node.ok("consumer retry jobs.later w 2 --waiting");
+    let said = node.shell("u consume jobs.later w --until-empty --raw");
+    assert!(said.out == "soon\n" && said.err.contains("the first is due in 1h"), "{said:?}");
+}
+
+#[test]
+fn a_rate_holds_jobs_back_until_it_is_lifted() {
+    let node = Node::start();
+    node.room("jobs.rate", "1 2 3");
+    assert_eq!(node.shell("u consumer put jobs.rate w --rate fast").code, Some(2));
+    node.ok("consumer put jobs.rate w --rate 1/h && u consumer put jobs.rate w --retry 5s");
+    assert_eq!(node.ok("consume jobs.rate w --count 1 --raw"), "1\n");
+
+    assert_eq!(state(&node, "jobs.rate")["throttled"], true);
+    assert!(node.ok("consumer list jobs.rate").ends_with("\trunning\t-\t1/h\t0\n"));
+    let why = node.ok("explain jobs.rate 2 --consumer w");
+    node.ok(why.split_once("To lift that limit: unibusctl ").expect(&why).1);
+    assert!(state(&node, "jobs.rate")["rate"].is_null());
+
+    node.ok("consumer put jobs.rate w --rate 2/s");
+    assert_eq!(node.ok("consume jobs.rate w --until-empty --raw"), "2\n3\n");
+}
+
+#[test]
+fn export_and_apply_keep_the_rates_of_a_filter_and_of_its_exceptions() {
+    let node = Node::start();
+    assert!(node.shell("u consumer put 'jobs.>' w --rate 10/s").err.contains("for each room separately"));
+    node.ok("room create jobs.a && u room create jobs.b && u room create jobs.c");
+    node.ok("consumer put jobs.b w --rate none && u consumer put jobs.c w --rate 5/m && u export > org.toml");
+
+    for change in ["remove 'jobs.>' w", "put 'jobs.>' w --rate 1/s"] {
+        node.ok(&format!("consumer {change} && u apply org.toml"));
+        let rates = ["jobs.a", "jobs.b", "jobs.c"].map(|room| state(&node, room)["rate"].to_string());
+        assert_eq!(rates, ["\"10/s\"", "null", "\"5/m\""], "{change}");
+    }
+}
+
+#[test]
+fn a_loss_to_retention_is_reported_and_a_purge_is_not() {
+    let node = Node::start();
+    node.room("jobs.lost", "1 2 3");
+    node.ok("room purge jobs.lost --before 4 --yes");
+    until("the purge is counted", || (state(&node, "jobs.lost")["missed"] == 3).then_some(()));
+    node.ok("check consumer jobs.lost w");
+
+    node.ok("room update jobs.lost --retain-messages 10 --yes && seq 100 | u pub jobs.lost --lines");
+    until("the loss is counted", || (state(&node, "jobs.lost")["missed"] == 93).then_some(()));
+
+    let said = node.shell("u consume jobs.lost w --until-empty --json");
+    assert!(said.err.contains("\"kind\":\"missed\"") && said.err.contains("\"total\":93"), "{said:?}");
+    let said = node.shell("u check consumer jobs.lost w");
+    assert!(said.code == Some(1) && said.out.contains("93 missed in all"), "{said:?}");
+    node.ok("check consumer jobs.lost w --missed-within 0s");
+}

@@ -116,6 +116,24 @@ fn jobs_from_before_a_membership_are_skipped_without_repeating_later_ones() {
 }
 
 #[test]
+fn a_late_worker_sets_earlier_jobs_aside_and_a_work_queue_keeps_them() {
+    let node = Node::start();
+    node.ok("room create jobs.in --retain work && seq 2000 | u pub jobs.in --lines -H host:a");
+    node.ok("service new billing --room jobs.in && u pub jobs.in after -H host:a");
+    ok(&node, "svc consumer put jobs.in w --key host");
+
+    let said = shell(&node, "svc consume jobs.in w --until-empty -- cat");
+
+    assert_eq!((said.code, &*said.out), (Some(0), "after"), "{}", said.err);
+    assert_eq!(said.err.matches("warning: ").count(), 1, "{}", said.err);
+    assert!(ok(&node, "svc consumer list jobs.in --json").contains("\"set_aside\":2000"));
+    assert!(ok(&node, "svc check consumer jobs.in w").contains("'set aside'=2000"));
+    assert!(ok(&node, "svc explain jobs.in 1500 --consumer w").starts_with("set_aside: "));
+    node.ok("consumer put jobs.in own");
+    assert_eq!(node.ok("consume jobs.in own --until-empty --lines").lines().count(), 2_001);
+}
+
+#[test]
 fn service_new_changes_nothing_on_bad_input() {
     let node = Node::start();
     node.ok("room create jobs.in");

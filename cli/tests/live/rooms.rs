@@ -227,7 +227,7 @@ fn dead_messages_move_to_another_room_once_and_say_where_they_were() {
 }
 
 #[test]
-fn a_dead_message_whose_time_is_over_names_the_way_past_it() {
+fn a_dead_message_whose_time_is_over_leaves_the_dead_letters() {
     let node = Node::start();
     node.ok("room create jobs.a --plaintext");
     node.ok("room create failed.a --plaintext");
@@ -236,12 +236,11 @@ fn a_dead_message_whose_time_is_over_names_the_way_past_it() {
     node.ok("pub jobs.a last");
     assert_eq!(node.shell("u consume jobs.a w --until-empty -- false").code, Some(3));
     until("its time is over", || (node.ok("sub jobs.a --from earliest --until-end --raw") == "last").then_some(()));
-    for command in ["show jobs.a w 1", "move jobs.a w --to failed.a"] {
-        let said = node.shell(&format!("u consumer dead {command}"));
-        assert!(said.code != Some(0) && said.err.contains("dead drop jobs.a w 1"), "{said:?}");
-    }
+    until("it has left the list", || node.ok("consumer dead list jobs.a w").starts_with("2\t").then_some(()));
+
+    assert_eq!(node.shell("u consumer dead retry jobs.a w 1").code, Some(1));
+    assert_eq!(node.ok("consumer dead move jobs.a w --to failed.a"), "w\t1 message moved to failed.a\n");
     assert_eq!(node.ok("sub failed.a --from earliest --until-end --raw"), "last", "the other one is moved");
-    node.ok("consumer dead drop jobs.a w 1");
     assert_eq!(node.ok("consumer dead list jobs.a w"), "");
 }
 

@@ -63,6 +63,8 @@ fn bodies_that_are_left_out_are_said() {
     node.ok("consumer put team.secrets w --from earliest");
     let said = node.shell("u --profile d2 consume team.secrets w --until-empty -- cat");
     assert!(said.out.is_empty() && said.err.contains("cannot be decrypted yet"), "{}{}", said.out, said.err);
+    let why = node.ok("--profile d2 explain team.secrets 1 --consumer w");
+    assert!(why.starts_with("waiting: a worker deferred it") && why.contains("[KEY_PENDING]"), "{why}");
 }
 
 #[test]

@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::Consumer;
-use unibus_client::{Job, JobError, JobOutcome, Unibus, WorkerEnd, WorkerEvent};
+use unibus_client::proto::v1::delivery::Entry;
+use unibus_client::{Job, JobError, JobOutcome, Message, Notice, Unibus, WorkerEnd, WorkerEvent};
 
 use crate::node::{Node, PATIENCE};
 
@@ -278,13 +279,16 @@ fn a_room_that_contradicts_the_trust_file_does_not_end_the_worker_of_a_filter() 
         node.ok("pub ops.other refused");
         node.ok("pub ops.jobs healthy");
 
-        let deferred = Arc::new(Mutex::new(Vec::new()));
-        let observed = deferred.clone();
-        let worker = bus.keys_in_memory().trusting(trust).worker("ops.>", "w").count(2).on_event(move |event| {
-            if let WorkerEvent::Deferred { message, .. } = event {
-                observed.lock().push(message.subject.to_string());
-            }
-        });
+        let events = Arc::new(Mutex::new(Vec::new()));
+        let observed = events.clone();
+        let worker =
+            bus.keys_in_memory().trusting(trust).worker("ops.>", "w").count(2).on_event(move |event| match event {
+                WorkerEvent::Deferred { message, .. } => observed.lock().push(format!("deferred {}", message.subject)),
+                WorkerEvent::Notice(Notice::Parked { subject, .. }) => {
+                    observed.lock().push(format!("parked {subject}"))
+                }
+                _ => {}
+            });
         let mut handled = Vec::new();
         let end = worker.run(|job| {
             handled.push(text(&job));
@@ -293,6 +297,33 @@ fn a_room_that_contradicts_the_trust_file_does_not_end_the_worker_of_a_filter() 
 
         assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
         assert_eq!(handled, ["healthy"]);
-        assert_eq!(*deferred.lock(), ["ops.other"]);
+        events.lock().sort();
+        assert_eq!(*events.lock(), ["deferred ops.other", "parked ops.other"]);
+        assert!(node.ok("explain ops.other 1 --consumer w").starts_with("waiting: "));
     });
+}
+
+#[test]
+fn a_job_that_fails_verification_is_a_dead_letter_and_frees_its_key() {
+    let node = node_with_jobs(&["first -H host:a"], "--key host");
+    block_on(async {
+        let bus = connect(&node).await;
+        let subject: Subject = "ops.jobs".parse().unwrap();
+        let stored = bus.client().fetch(&subject, 1, 1).await.unwrap().deliveries.remove(0).entry;
+        let Some(Entry::Message(stored)) = stored else { panic!("{stored:?}") };
+        let mut message = Message::new(stored.body);
+        message.headers = stored.headers;
+        bus.client().publisher(&subject).open().await.unwrap().send(message).await.unwrap();
+    });
+    node.ok("pub ops.jobs last -H host:a");
+
+    let said = node.shell("u consume ops.jobs w --until-empty --lines");
+
+    assert_eq!((said.code, &*said.out), (Some(3), "first\nlast\n"), "{}", said.err);
+    assert!(
+        said.err.contains("warning: ") && said.err.contains("done: 2 messages, 1 message set aside as dead"),
+        "{said:?}"
+    );
+    let dead = node.ok("consumer dead list ops.jobs w");
+    assert!(dead.starts_with("2\t") && dead.contains("REPLAY: "), "{dead}");
 }

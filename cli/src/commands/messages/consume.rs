@@ -1,5 +1,7 @@
 //! `consume`: a worker that prints each job or runs a command for it.
 
+mod retry_file;
+
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
@@ -10,13 +12,15 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::SetOnce;
 use unibus_client::e2e::Refusal;
-use unibus_client::{FailedJob, FileReader, Item, Job, JobError, Received, Unibus, Worker, WorkerEnd, WorkerEvent};
+use unibus_client::{
+    FailedJob, FileReader, Item, Job, JobError, Notice, Received, Unibus, Worker, WorkerEnd, WorkerEvent,
+};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
-use unibus_proto::limits::WAITING_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
+use self::retry_file::RetryFile;
 use super::consumer::{check_rooms, find, of_owner, owner_flag, rooms_with};
 use super::program::environment::Environment;
 use super::program::relay::Relays;
@@ -27,6 +31,7 @@ use crate::exit::{Failure, Result};
 use crate::output::{Output, count, ordinal, with_schema};
 use crate::parse::is_plain;
 use crate::reader::{self, Reader};
+use crate::rooms::entry::describe_notice;
 use crate::session::bus;
 use crate::stop::Stop;
 use crate::time::human;
@@ -156,7 +161,7 @@ impl Tally {
     fn summary(&self) -> String {
         let others = [
             (self.again.len() as u64, "to come again"),
-            (self.dead, "set aside"),
+            (self.dead, "set aside as dead"),
             (self.unopened.len() as u64, "that cannot be decrypted yet"),
         ];
         let others = others.iter().filter(|(number, _)| *number > 0);
@@ -266,6 +271,8 @@ impl Work {
         environment.set("UNIBUS_SEQUENCE", &message.sequence);
         environment.set("UNIBUS_POSITION", &position);
         environment.set("UNIBUS_DELIVERIES", &deliveries);
+        let retry_file = RetryFile::new();
+        environment.set("UNIBUS_RETRY_FILE", &retry_file.path().display());
         let input = match self.file_of(&message)? {
             None => Input::Body(message.body),
             Some(file) => {
@@ -301,7 +308,14 @@ impl Work {
         if self.reader.as_ref().is_some_and(Reader::is_gone) {
             return Err(self.output_unread());
         }
-        Err(JobError::retry(reason))
+        let delay = retry_file.delay().unwrap_or_else(|why| {
+            self.out.hint(format!("warning: UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies"));
+            None
+        });
+        Err(match delay {
+            Some(delay) => JobError::retry_in(delay, reason),
+            None => JobError::retry(reason),
+        })
     }
 
     /// Ends the worker because its command cannot be started.
@@ -333,7 +347,18 @@ impl Work {
             WorkerEvent::Acknowledged { room_id, sequence, .. } => self.tally.lock().ack((room_id, sequence)),
             WorkerEvent::Failed(failed) => self.report_failed(&failed),
             WorkerEvent::Deferred { message, refusal, .. } => self.report_deferred(&message, refusal),
+            WorkerEvent::Notice(notice) => self.report_notice(&notice),
             _ => {}
+        }
+    }
+
+    fn report_notice(&self, notice: &Notice) {
+        if let Notice::Unverified { .. } = notice {
+            self.tally.lock().dead += 1;
+        }
+        match self.out.json {
+            true => self.out.talk(with_schema("worker_notice", describe_notice(notice)).to_string()),
+            false => self.out.talk(format!("warning: {notice}")),
         }
     }
 
@@ -341,14 +366,6 @@ impl Work {
         let Received { subject, sequence, .. } = message;
         if !self.tally.lock().unopened.insert((message.room_id, *sequence)) {
             return;
-        }
-        if self.tally.lock().unopened.iter().filter(|(room, _)| *room == message.room_id).count()
-            == WAITING_MAX as usize
-        {
-            self.out.talk(format!(
-                "warning: {WAITING_MAX} messages of {subject} cannot be decrypted, and the consumer delivers no new ones while \
-                 that many wait. For the reason and the remedy, run: unibusctl explain {subject} {sequence}"
-            ));
         }
         // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
         let has_line = self.command.is_empty() || self.out.json;
@@ -380,6 +397,7 @@ impl Work {
                 "deliveries": deliveries,
                 "deliveries_max": deliveries_max,
                 "dead": is_dead,
+                "retry_in_ms": failed.delay.map(|delay| delay.as_millis() as u64),
             });
             return self.out.talk(with_schema("message_failed", value).to_string());
         }
@@ -396,7 +414,9 @@ impl Work {
                  has the maximum number of dead letters"
                     .into()
             }
-            false => "comes again".into(),
+            false => {
+                failed.delay.map_or_else(|| "comes again".into(), |delay| format!("comes again in {}", human(delay)))
+            }
         };
         let delivery = ordinal(*deliveries);
         self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
@@ -430,7 +450,7 @@ impl Work {
             left.push(format!("{} held by other workers", count(in_hand.into(), "message")));
         }
         if state.dead > 0 {
-            left.push(format!("{} set aside", count(state.dead.into(), "message")));
+            left.push(format!("{} set aside as dead", count(state.dead.into(), "message")));
         }
         let is_held_back = state.paused && state.undelivered > 0;
         if left.is_empty() && !is_held_back {

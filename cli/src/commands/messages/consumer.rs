@@ -235,6 +235,9 @@ fn position_with_filter(rooms: &SubjectFilter) -> Failure {
 /// Creates or changes the consumer of a room, or of each room that a filter selects.
 async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result<()> {
     check_key(args.key.as_deref().unwrap_or_default(), out);
+    if let Some(rate) = args.rate.filter(|rate| rate.count > 0) {
+        client.check_consumer_rate(&args.name, rate).await?;
+    }
     if let Some(subject) = args.rooms.as_subject() {
         return put(client, args, &subject, out).await;
     }
@@ -247,6 +250,7 @@ async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result
     let update = ConsumerUpdate::default().settings(settings(args)).key(args.key.as_deref().unwrap_or_default());
     let update = update.earliest(args.from == Some(StartAt::Earliest));
     let update = if let Some(users) = sharing(args) { update.share_with(users) } else { update };
+    let update = if let Some(rate) = args.rate { update.rate(rate) } else { update };
     let is_put = for_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
     let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
 
@@ -268,6 +272,9 @@ async fn put_all(client: &Client, args: &ConsumerPutArgs, out: Output) -> Result
     }
     if subjects.is_empty() {
         out.talk(format!("warning: no room that you may read matches {rooms} yet"));
+    }
+    if let Some(rate) = args.rate.filter(|rate| rate.count > 0) {
+        out.hint(format!("the rate of {rate} holds for each room separately"));
     }
     if is_put {
         out.hint(format!("rooms that match {rooms} later get the consumer too, from their first message"));
@@ -323,6 +330,10 @@ async fn put(client: &Client, args: &ConsumerPutArgs, subject: &Subject, out: Ou
     };
     let put = client.change_ordered_consumer(subject, name, key, settings, start, moves).await;
     let (mut consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
+    if let Some(rate) = args.rate.filter(|rate| *rate != consumer.rate.unwrap_or_default()) {
+        let limited = client.set_consumer_rate(subject, name, rate).await;
+        consumer = limited.during(format!("set the rate of consumer {name} of {subject}")).map_err(Failure::partly)?;
+    }
     if let Some(users) = sharing(args) {
         let shared = client.share_consumer(subject, name, users).await;
         consumer = shared.during(format!("share consumer {name} of {subject}")).map_err(Failure::partly)?;
@@ -343,7 +354,7 @@ fn report_put(args: &ConsumerPutArgs, subject: &Subject, answer: &PutConsumerRes
     let name = &args.name;
     let consumer = answer.consumer.clone().unwrap_or_default();
     let next = consumer.next_sequence;
-    let is_unchanged = settings(args) == ConsumerSettings::default() && sharing(args).is_none();
+    let is_unchanged = settings(args) == ConsumerSettings::default() && sharing(args).is_none() && args.rate.is_none();
     let words = match answer.moved_from {
         _ if answer.created => format!("{name}\tmade\tnext sequence {next}"),
         Some(from) => format!("{name}\tmoved\tfrom sequence {from} to {next}"),
@@ -504,7 +515,10 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
     }
     let filters = if is_one { Vec::new() } else { over_filters(client, rooms).await? };
     if out.json {
-        let filter = |it: &FilterConsumer| json!({ "filter": it.filter, "name": it.name, "paused": it.paused });
+        let filter = |it: &FilterConsumer| {
+            let rate = it.rate.map(|rate| rate.to_string());
+            json!({ "filter": it.filter, "name": it.name, "paused": it.paused, "rate": rate })
+        };
         let consumers: Vec<_> = found.iter().map(describe).collect();
         let filters: Vec<_> = filters.iter().map(filter).collect();
         return out.object("consumer_list", json!({ "consumers": consumers, "filters": filters }));
@@ -524,6 +538,8 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
             if consumer.oldest_ms == 0 { "-".into() } else { human(age(consumer)) },
             if consumer.paused { "paused" } else { "running" }.into(),
             if consumer.key_header.is_empty() { "-".into() } else { consumer.key_header.clone() },
+            consumer.rate.map_or_else(|| "-".into(), |rate| rate.to_string()),
+            thousands(consumer.set_aside),
         ];
         subject.into_iter().chain(of_all.then(|| consumer.user.clone())).chain(figures).collect()
     };
@@ -543,6 +559,8 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
             ("oldest", 2),
             ("state", 3),
             ("key", 6),
+            ("rate", if found.iter().any(|consumer| consumer.rate.is_some()) { 2 } else { 7 }),
+            ("set aside", if found.iter().any(|consumer| consumer.set_aside > 0) { 2 } else { 7 }),
         ])
         .collect();
     out.table(&columns, &found.iter().map(row).collect::<Vec<_>>())?;
@@ -572,6 +590,10 @@ fn describe(consumer: &Consumer) -> Value {
         "dead": consumer.dead,
         "dead_sequences": consumer.dead_sequences,
         "missed": consumer.missed,
+        "last_missed": (consumer.missed_ms > 0).then(|| rfc3339(consumer.missed_ms)),
+        "set_aside": consumer.set_aside,
+        "rate": consumer.rate.map(|rate| rate.to_string()),
+        "throttled": consumer.throttled,
         "created": rfc3339(consumer.created_ms),
         "ack_wait_ms": settings.ack_wait_ms,
         "deliveries_max": settings.deliveries_max,

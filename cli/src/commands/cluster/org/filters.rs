@@ -1,7 +1,7 @@
 //! Consumers over filters, and the consumers that they give to rooms. The rules follow those of the nodes
 //! (`machine/src/consumer/filter.rs`), so that a plan knows the state of each room after a filter has changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::subject::SubjectFilter;
 
@@ -102,9 +102,22 @@ pub fn omit_given(org: &mut Org) {
     for (subject, room) in rooms.iter_mut().flatten() {
         let given = given_to(org, subject);
         let is_given = |name: &str, own: &Consumer| {
-            given.get(name).is_some_and(|given| given.key == own.key && given.settings() == own.settings())
+            given.get(name).is_some_and(|given| {
+                given.key == own.key && given.settings() == own.settings() && given.rate == own.rate
+            })
         };
         room.consumers.get_or_insert_default().retain(|name, own| !is_given(name, own));
     }
     org.rooms = rooms;
+    omit_unlimited_rates(org);
+}
+
+/// Leaves out `rate = "none"`, unless it may override the rate of a filter.
+fn omit_unlimited_rates(org: &mut Org) {
+    let limited = all(org).filter(|found| found.consumer.rate.is_some_and(|rate| rate.count > 0));
+    let limited: BTreeSet<String> = limited.map(|found| found.name.into()).collect();
+    let in_rooms = org.rooms.iter_mut().flatten().filter_map(|(_, room)| room.consumers.as_mut());
+    for (name, consumer) in org.consumers.iter_mut().flat_map(BTreeMap::values_mut).chain(in_rooms).flatten() {
+        consumer.rate.take_if(|rate| rate.count == 0 && !limited.contains(name));
+    }
 }

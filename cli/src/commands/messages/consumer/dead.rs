@@ -1,4 +1,4 @@
-//! `consumer dead` and `consumer retry`: messages that were set aside.
+//! `consumer dead` and `consumer retry`: dead letters, and messages that wait for a retry.
 
 use std::collections::BTreeSet;
 
@@ -136,7 +136,7 @@ pub(super) fn named(client: &Client, subject: &Subject, name: &ConsumerName) -> 
     format!("{subject} {name}{}", owner_flag(client))
 }
 
-/// The failure for dead messages that have expired or were erased. They are still dead, and can only be dropped.
+/// The failure for dead messages whose content is gone, such as a file without its parts. They can only be dropped.
 pub(super) fn without_content(named: &str, sequences: &[u64]) -> Failure {
     let sequences = sequences.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
     Failure::local(format!(

@@ -3,16 +3,19 @@
 use serde_json::json;
 use unibus_client::{Client, Error};
 use unibus_proto::id::ConsumerName;
-use unibus_proto::limits::WAITING_MAX;
+use unibus_proto::limits::QUEUED_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::explain_delivery_response::State;
 use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse, delivery::Entry};
 
 use super::dead;
+use crate::commands::messages::explain::Explanation;
 use crate::exit::Result;
 use crate::output::{Output, thousands};
-use crate::session::During;
+use crate::parse::MessagePlace;
+use crate::session::{During, bus};
+use crate::stored;
 use crate::time::{now_ms, rfc3339};
 
 /// Prints the state of a message in a consumer, and what changes it.
@@ -26,7 +29,7 @@ pub async fn explain(
     let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
     let head = client.room(subject).await.during(&step)?.head;
     let named = dead::named(client, subject, name);
-    let (state, words) = match sequence > head {
+    let (state, mut words) = match sequence > head {
         true => ("absent", format!("the room ends at sequence {head}")),
         false if is_to_come(found.state()) && !holds_job(client, subject, sequence).await.during(&step)? => (
             "done",
@@ -34,6 +37,11 @@ pub async fn explain(
         ),
         false => in_words(&found, sequence, &named),
     };
+    if matches!(state, "waiting" | "set_aside")
+        && let Some(why) = Box::pin(why_unreadable(client, subject, sequence, &step)).await
+    {
+        words = format!("{words}\nOn this device, the message {why}");
+    }
     let value = || {
         json!({
             "subject": subject.as_str(),
@@ -47,6 +55,14 @@ pub async fn explain(
         })
     };
     out.either("explain_delivery", value, || format!("{state}: {words}"))
+}
+
+/// The reason why this device cannot read a message, with the remedy; `None` if it can, or cannot tell.
+async fn why_unreadable(client: &Client, subject: &Subject, sequence: u64, step: &str) -> Option<String> {
+    let bus = bus(client.clone()).ok()?;
+    let place = MessagePlace { subject: subject.clone(), sequence: sequence.into() };
+    let opened = stored::message(&bus, &place, step).await.ok().filter(|opened| opened.refusal.is_some())?;
+    Some(Explanation::of(&bus, &opened, step).await.ok()?.words)
 }
 
 /// Returns whether a consumer would still deliver an entry in this state, if it were a job.
@@ -79,6 +95,13 @@ fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'s
         }
         State::Held => ("held", format!("a worker has it until {due}, as delivery {deliveries}")),
         State::Waiting if is_due => ("waiting", format!("its next delivery is due; {}", or_ready(false))),
+        State::Waiting if deliveries == 0 => (
+            "waiting",
+            format!(
+                "a worker deferred it, as workers do that lack its key or refuse its room, and it is due again at {due}. \
+                 Once the worker can read it: unibusctl consumer retry {named} {sequence} --waiting"
+            ),
+        ),
         State::Waiting => (
             "waiting",
             format!(
@@ -105,6 +128,14 @@ fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'s
                 ),
             )
         }
+        State::Done if found.set_aside => (
+            "set_aside",
+            format!(
+                "it was published while the consumer's user was not a member, so the workers have no key for it. It holds \
+                 up no other job and is not acknowledged, so a work queue keeps it. If the workers get its key, deliver it \
+                 and all later messages again: unibusctl consumer reset {named} --to {sequence}"
+            ),
+        ),
         State::Done => (
             "done",
             "it was acknowledged, or it holds no job, or the consumer began after it or was reset past it".into(),
@@ -119,14 +150,19 @@ fn obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
     let unacked_max = consumer.settings.unwrap_or_default().unacked_max;
     if consumer.paused {
         Some(format!("the consumer is paused. To resume it: unibusctl consumer resume {named}"))
-    } else if is_new && consumer.waiting >= WAITING_MAX {
+    } else if is_new && consumer.waiting >= QUEUED_MAX {
         Some(format!(
-            "{} messages wait for a retry or for their key, which can hold back new ones",
+            "{} messages wait for a retry or for their key, which is the limit",
             thousands(consumer.waiting.into())
         ))
     } else if is_new && consumer.unacked - consumer.waiting >= unacked_max {
         Some(format!("workers hold {unacked_max} messages, the limit that --unacked-max sets"))
     } else {
-        None
+        consumer.rate.filter(|_| consumer.throttled).map(|rate| {
+            format!(
+                "it needs a running worker, and the consumer delivers at most {rate}. To lift that limit: unibusctl consumer \
+                 put {named} --rate none"
+            )
+        })
     }
 }

@@ -10,7 +10,8 @@ use unibus_proto::v1::Header;
 /// Prefix of the variable of each header. It keeps publishers from setting variables such as `PATH`.
 const HEADER_PREFIX: &str = "UNIBUS_HEADER_";
 /// Variables that only some messages have, besides those of headers.
-const OPTIONAL: [&str; 4] = ["UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE"];
+const OPTIONAL: [&str; 5] =
+    ["UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE", "UNIBUS_RETRY_FILE"];
 
 /// The variables of one message.
 pub struct Environment(BTreeMap<String, String>);

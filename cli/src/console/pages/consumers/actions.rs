@@ -22,6 +22,9 @@ const DELIVERIES_MAX: Field = Field::option("deliveries-max", "Maximum deliverie
 const UNACKED_MAX: Field = Field::option("unacked-max", "Maximum messages in progress").example("256");
 const RETRY_DELAY: Field =
     Field::option("retry", "Delay before a retry").example("1s").help("The delay doubles after each failure.");
+const RATE: Field = Field::option("rate", "Maximum rate")
+    .example("10/s")
+    .help("Deliveries to all workers together, in each room. Enter none for no limit.");
 const SHARE: Field = Field::option("share", "Share with")
     .example("bob,eve")
     .help("These users may run workers too. The list replaces an earlier one.");
@@ -43,6 +46,7 @@ pub const CREATE: Action = Action {
         DELIVERIES_MAX.advanced(),
         UNACKED_MAX.advanced(),
         RETRY_DELAY.advanced(),
+        RATE.advanced(),
         Field::option("key", "Ordering key")
             .example("host")
             .help("Messages with the same value of this header are delivered one at a time. It cannot be changed.")
@@ -68,6 +72,7 @@ pub const CHANGE: Action = Action {
         DELIVERIES_MAX.example("unchanged"),
         UNACKED_MAX.example("unchanged"),
         RETRY_DELAY.example("unchanged"),
+        RATE.example("unchanged"),
         SHARE.advanced(),
         Field::flag("unshare", "Stop sharing").advanced(),
         OWNER,

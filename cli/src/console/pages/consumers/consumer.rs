@@ -91,6 +91,11 @@ fn position(page: &Page, consumer: &Consumer) -> Markup {
         ("Acknowledged or dead", html! { "everything before sequence " (thousands(consumer.acked_to)) }),
         ("Missed", html! { (count(consumer.missed, "message")) " deleted before an acknowledgement" }),
     ];
+    facts.extend((consumer.missed_ms > 0).then(|| ("Last loss to retention", ui::ago(consumer.missed_ms))));
+    if consumer.set_aside > 0 {
+        let messages = count(consumer.set_aside, "message");
+        facts.push(("Set aside", html! { (messages) " from outside the membership, which workers cannot decrypt" }));
+    }
     facts.extend((consumer.retry_at_ms > 0).then(|| ("Next retry", ui::ago(consumer.retry_at_ms))));
     facts.push(("Start a worker", ui::command(&page.command_line(&worker))));
     html! {
@@ -112,6 +117,7 @@ fn settings(page: &Page, consumer: &Consumer) -> Markup {
         ("Maximum deliveries", html! { (thousands(settings.deliveries_max.into())) }),
         ("Maximum in progress", html! { (thousands(settings.unacked_max.into())) }),
         ("Delay before a retry", html! { (retry) ", doubled after each failure" }),
+        ("Maximum rate", ui::text(&consumer.rate.unwrap_or_default().to_string())),
         ("Ordering key", or(&consumer.key_header, "none")),
         ("Shared with", or(&consumer.shared_with.join(", "), "nobody")),
     ];
