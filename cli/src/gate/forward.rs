@@ -2,6 +2,8 @@
 //! nothing is lost while the receiver or the gate is down. While the receiver fails, the whole forward pauses.
 #![allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
 
+mod position;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -24,6 +26,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::ConsumerSettings;
 
+use self::position::Position;
 use super::Gate;
 use super::config;
 use super::format::{Format, Post};
@@ -46,6 +49,8 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time after which a message that keeps failing is fetched again, because it may have been skipped or erased.
 const HOLD_MAX: Duration = Duration::from_secs(5);
+/// Interval at which a changed position is saved. After a crash and the loss of the consumer, these posts are repeated.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Headers that frame or sign a post.
 const RESERVED: [&str; 7] = [
     "connection",
@@ -66,6 +71,9 @@ pub struct Forward {
     /// The room.
     #[serde(deserialize_with = "config::parsed")]
     room: Subject,
+    /// True if a forward without a consumer or a position begins with the oldest message, false for the next one.
+    #[serde(default)]
+    from_earliest: bool,
     /// The receiver.
     #[serde(deserialize_with = "url")]
     url: Url,
@@ -171,8 +179,11 @@ impl Forwarders {
             if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_ending.borrow()) {
                 let is_same = |earlier: &Forward| earlier.name == forward.name && earlier.room == forward.room;
                 let earlier = self.0.iter().find(|(earlier, _)| is_same(&earlier.forward));
+                let file = position::file_of(gate, forward);
+                let saved = || Arc::new(Mutex::new(file.as_deref().and_then(Position::load)));
                 let forwarder = Arc::new(Forwarder {
-                    position: earlier.map(|(earlier, _)| earlier.position.clone()).unwrap_or_default(),
+                    position: earlier.map_or_else(saved, |(earlier, _)| earlier.position.clone()),
+                    file,
                     forward: forward.clone(),
                     gate: gate.clone(),
                     is_ending: watch::Sender::new(false),
@@ -202,6 +213,8 @@ struct Forwarder {
     progress: Mutex<Progress>,
     /// The place at which the consumer is created again if it disappears. A changed forward inherits it.
     position: Arc<Mutex<Option<Position>>>,
+    /// The file in which the position outlasts the gate.
+    file: Option<PathBuf>,
 }
 
 /// The state of the current message, which outlasts fetching that message again.
@@ -216,16 +229,12 @@ struct Progress {
     is_gone: bool,
     /// The highest sequence of which the log has said that it cannot be decrypted.
     undecryptable: Sequence,
-}
-
-/// The first message that a forward has not posted.
-#[derive(Clone, Copy)]
-struct Position {
-    room: RoomId,
-    /// The room's history, which a restore changes. Only the time then tells the place.
-    history: u64,
-    sequence: Sequence,
-    time_ms: u64,
+    /// The position in the file.
+    saved: Option<Position>,
+    /// The log has said that the file cannot be written.
+    cannot_save: bool,
+    /// The last notice in the log. Each new worker would repeat it.
+    notice: String,
 }
 
 impl Forwarder {
@@ -241,8 +250,44 @@ impl Forwarder {
         self.gate.metrics.note_paused(&self.forward.name, is_paused);
     }
 
-    /// Posts messages until the forward ends.
+    /// Posts messages and saves the position until the forward ends.
     async fn run(self: Arc<Self>) {
+        let saving = async {
+            while tokio::time::timeout(SAVE_INTERVAL, self.ending()).await.is_err() {
+                self.save_position().await;
+            }
+        };
+        tokio::join!(self.keep_delivering(), saving);
+
+        let config = self.gate.config();
+        let successor = config.forward.iter().find(|forward| forward.name == self.forward.name);
+        if successor.is_none() {
+            self.gate.metrics.forget_forward(&self.forward.name);
+        }
+        if successor.is_some_and(|successor| successor.room == self.forward.room) {
+            self.save_position().await;
+        } else if let Some(file) = &self.file {
+            drop(std::fs::remove_file(file));
+        }
+    }
+
+    async fn save_position(&self) {
+        let saved = self.progress.lock().saved;
+        let changed = self.position.lock().filter(|position| Some(*position) != saved);
+        let Some((position, file)) = changed.zip(self.file.clone()) else { return };
+        let save = move || position.save(&file).map_err(|error| format!("{}: {error}", file.display()));
+        let Ok(result) = tokio::task::spawn_blocking(save).await else { return };
+
+        let mut progress = self.progress.lock();
+        match &result {
+            Ok(()) => progress.saved = Some(position),
+            Err(_) if progress.cannot_save => {}
+            Err(why) => self.log(format!("cannot save its position in {why}; it goes on, with its consumer alone")),
+        }
+        progress.cannot_save = result.is_err();
+    }
+
+    async fn keep_delivering(self: &Arc<Self>) {
         let mut is_told = false;
         let mut first_room = None;
         while !*self.is_ending.borrow() {
@@ -260,9 +305,6 @@ impl Forwarder {
             is_told = true;
             drop(tokio::time::timeout(PAUSE, self.ending()).await);
         }
-        if self.gate.config().forward.iter().all(|forward| forward.name != self.forward.name) {
-            self.gate.metrics.forget_forward(&self.forward.name);
-        }
     }
 
     /// Posts the messages of the room that has the subject now, until the forward ends or the room is removed.
@@ -274,6 +316,7 @@ impl Forwarder {
             room = self.prepare(&name, first_room) => room?,
             () = self.ending() => return Ok(()),
         };
+        self.save_position().await;
         // The consumer keeps the messages, and a reload begins another forwarder once the files are repaired.
         if !self.forward.has_files {
             self.note_paused(true);
@@ -327,7 +370,8 @@ impl Forwarder {
 
         // With the filter, the cluster gives the consumer to each later room of this subject, also while no gate runs.
         if !has_filter {
-            match bus.client().put_filter_consumer(&filter, name, ConsumerUpdate::default().settings(settings)).await {
+            let update = ConsumerUpdate::default().settings(settings).earliest(self.forward.from_earliest);
+            match bus.client().put_filter_consumer(&filter, name, update).await {
                 Err(error) if matches!(error.code, ErrorCode::VersionSkew | ErrorCode::QuotaExceeded) => {}
                 put => put.during(&step)?,
             }
@@ -335,7 +379,8 @@ impl Forwarder {
 
         // Without it, only a running gate knows that all messages of a room that was created again are new.
         let room = self.gate.rooms.get(subject).await?.id;
-        let start = if *first_room.get_or_insert(room) == room { Start::Latest } else { Start::Earliest };
+        let is_first = *first_room.get_or_insert(room) == room;
+        let start = if is_first && !self.forward.from_earliest { Start::Latest } else { Start::Earliest };
         let (consumer, _) =
             bus.change_consumer(room, name.as_str(), settings, Some(start), false).await.during(&step)?;
 
@@ -352,19 +397,21 @@ impl Forwarder {
         Ok(room)
     }
 
-    /// Creates a consumer that was removed, or lost in a restore, at the place that this forwarder had reached.
+    /// Creates a consumer that was removed, or lost in a restore, at the place that the forward had reached.
     async fn recreate(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
         let Some(position) = *self.position.lock() else { return Ok(()) };
         let bus = &self.gate.bus;
-        let room = match bus.room_by_id(position.room).await {
+        let room = match bus.client().room(&self.forward.room).await {
             Err(error) if !error.is_transient() => return Ok(()),
             room => room?,
         };
+        let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(error.to_string()))?;
         let start = match room.history == position.history {
-            true => Start::Sequence(position.sequence.max(Sequence(room.floor))),
+            true if id == position.room => Start::Sequence(position.sequence.max(Sequence(room.floor))),
+            true => Start::Earliest,
             false => Start::TimeMs(position.time_ms),
         };
-        let (consumer, _) = bus.change_consumer(position.room, name.as_str(), settings, Some(start), false).await?;
+        let (consumer, _) = bus.change_consumer(id, name.as_str(), settings, Some(start), false).await?;
         self.log(format!("its consumer was gone, and is created again at {}/{}", room.subject, consumer.acked_to));
         Ok(())
     }
@@ -377,15 +424,19 @@ impl Forwarder {
     }
 
     fn observe(&self, event: &WorkerEvent) {
-        if let WorkerEvent::Deferred { message, refusal, .. } = event {
+        let mut progress = self.progress.lock();
+        match event {
             // Each such message is deferred again and again.
-            let mut progress = self.progress.lock();
-            if message.sequence <= progress.undecryptable {
-                return;
+            WorkerEvent::Deferred { message, refusal, .. } if message.sequence > progress.undecryptable => {
+                progress.undecryptable = message.sequence;
+                let place = format!("{}/{}", message.subject, message.sequence);
+                self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when the gate can read it"));
             }
-            progress.undecryptable = message.sequence;
-            let place = format!("{}/{}", message.subject, message.sequence);
-            self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when its key arrives"));
+            WorkerEvent::Notice(notice) if notice.to_string() != progress.notice => {
+                progress.notice = notice.to_string();
+                self.log(notice);
+            }
+            _ => {}
         }
     }
 

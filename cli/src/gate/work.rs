@@ -9,19 +9,20 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, Message, MessageRef};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, MessageRef};
 use unibus_proto::id::ConsumerName;
-use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, UNACKED_MAX};
+use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, UNACKED_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config::Verb;
 use super::problem::Problem;
+use super::publish;
 use super::request::{Options, subject};
 use super::routes::{Answered, object};
 use crate::parse::{self, StartAt};
-use crate::rooms::entry::{describe, describe_at};
+use crate::rooms::entry::{describe, describe_at, describe_deferred, describe_notice};
 use crate::rooms::room::Room;
 use crate::session::During;
 
@@ -91,31 +92,49 @@ pub async fn fetch(
     let count = options.number("count", 1..=100)?.unwrap_or(1) as u32;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
     options.finish("count, wait")?;
+    let token = gate.authorize(&request.headers, Verb::Subscribe, &room)?;
+    // Each token has keys of its own, and a key cannot contain a line break.
+    let key = publish::key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
     let step = format!("fetch from {name} of {room}");
     let mut room = gate.rooms.get(&room).await?;
-    let (timeline, fetched) = loop {
+    let (jobs, timeline, fetched) = loop {
         let timeline = timeline(&room);
         let jobs = jobs(&room, name.clone())?;
         let fetched = tokio::select! {
-            fetched = jobs.fetch(count, wait) => fetched,
+            fetched = take(&jobs, key.as_deref(), count, wait) => fetched,
             () = gate.stop.wanted() => Ok(Vec::new()),
         };
         let is_closed = fetched.as_ref().is_err_and(|error| error.code == ErrorCode::RoomClosed);
         let successor = if is_closed { gate.rooms.get_now(&room.subject).await.ok() } else { None };
         match successor.filter(|successor| successor.id != room.id) {
             Some(successor) => room = successor,
-            None => break (timeline, fetched.during(&step)?),
+            None => break (jobs, timeline, fetched.during(&step)?),
         }
     };
     // The token may have been withdrawn during the wait.
     if let Err(problem) = named(&gate, &request.headers, room.subject.as_str(), name.as_str()) {
+        let sequences = fetched.iter().map(|job| job.message.sequence).collect();
         // After a failure, the jobs are delivered again when their leases end.
-        drop(jobs(&room, name)?.settle(fetched, JobOutcome::Release).await);
+        drop(jobs.settle_sequences(sequences, JobOutcome::Release).await);
         return Err(problem);
     }
-    // The gate cannot tell whether its caller still works on a job, so it extends no lease.
-    let messages: Vec<_> = fetched.into_iter().map(|job| describe_job(&job.detach())).collect();
-    Ok(object("fetched", json!({ "messages": messages, "timeline": timeline })))
+
+    let mut notices = Vec::new();
+    for notice in jobs.take_notices() {
+        gate.log(format!("consumer {name}: {notice}"));
+        notices.push(describe_notice(&notice));
+    }
+    notices.extend(jobs.take_deferred().iter().map(|(message, refusal)| describe_deferred(message, *refusal)));
+    let messages: Vec<_> = fetched.iter().map(describe_job).collect();
+    Ok(object("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
+}
+
+/// Fetches jobs for a caller. The gate cannot tell whether that caller still works on a job, so it extends no lease.
+async fn take(jobs: &Jobs, key: Option<&str>, count: u32, wait: Duration) -> Result<Vec<Job>, unibus_client::Error> {
+    match key {
+        Some(key) => Box::pin(jobs.fetch_detached(key, count, wait)).await,
+        None => Ok(jobs.fetch(count, wait).await?.into_iter().map(LeasedJob::detach).collect()),
+    }
 }
 
 /// Names the timeline to which sequences belong. It changes when a room is created again, or the cluster is restored.
@@ -160,6 +179,8 @@ impl JobRef {
 struct Settled {
     done: Vec<JobRef>,
     retry: Vec<JobRef>,
+    /// The delay of the jobs in `retry`, instead of the consumer's.
+    retry_in_seconds: Option<f64>,
     dead: Vec<JobRef>,
     /// The deprecated name of `retry`.
     later: Vec<JobRef>,
@@ -167,6 +188,14 @@ struct Settled {
     failed: Vec<JobRef>,
     /// The timeline of the fetch.
     timeline: Option<String>,
+}
+
+fn retry_in(seconds: f64) -> Result<JobOutcome, Problem> {
+    let delay_max = Duration::from_millis(DELAY_MS_MAX);
+    let delay = Duration::try_from_secs_f64(seconds).ok().filter(|delay| *delay <= delay_max);
+    let invalid =
+        || Problem::invalid(format!("retry_in_seconds: found {seconds}, expected 0 to {}", delay_max.as_secs()));
+    delay.map(JobOutcome::RetryIn).ok_or_else(invalid)
 }
 
 /// Records results.
@@ -185,7 +214,8 @@ pub async fn settle(
         ))
     };
     let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
-    let Settled { done, retry, dead, later, failed, timeline: fetched_in } = settled;
+    let Settled { done, retry, retry_in_seconds, dead, later, failed, timeline: fetched_in } = settled;
+    let retried = retry_in_seconds.map_or(Ok(JobOutcome::Retry), retry_in)?;
     let retry = [retry, later].concat();
     let dead = [dead, failed].concat();
     let count = done.len() + retry.len() + dead.len();
@@ -210,7 +240,7 @@ pub async fn settle(
         }
     }
     let jobs = jobs(&room, name)?;
-    for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, JobOutcome::Retry)] {
+    for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, retried)] {
         jobs.settle_sequences(list.into_iter().map(|job| job.0.sequence()).collect(), outcome).await.during(&step)?;
     }
     Ok(object("settled", json!({ "count": count })))

@@ -247,3 +247,26 @@ fn a_forward_that_is_added_without_its_secret_keeps_its_messages() {
 
     assert_eq!(receiver.bodies(), ["early"]);
 }
+
+#[test]
+fn a_gate_that_starts_without_the_consumer_posts_the_backlog() {
+    let node = node_with_room();
+    node.ok("pub ops.alerts older");
+    let receiver = Receiver::start(&[]);
+    let mut gate = forwarding(&node, &receiver.forward("body"));
+
+    gate.kill();
+    node.ok("pub ops.alerts one && u consumer remove ops.alerts gate-a && u pub ops.alerts two");
+    gate.restart(&node);
+
+    assert_eq!(receiver.bodies(), ["one", "two"]);
+}
+
+#[test]
+fn a_new_forward_can_begin_with_the_oldest_message() {
+    let node = node_with_room();
+    node.ok("pub ops.alerts older");
+    let receiver = Receiver::start(&[]);
+    let _gate = forwarding(&node, &format!("{}from_earliest = true", receiver.forward("body")));
+    assert_eq!(receiver.bodies(), ["older"]);
+}

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 
 use crate::gate::http::Gate;
-use crate::node::{Node, read_until};
+use crate::node::{Node, read_until, until};
 
 #[test]
 fn workers_questions_and_files() {
@@ -67,7 +67,9 @@ fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
     std::fs::remove_dir_all(node.path().join("data/unibus/keys")).unwrap();
     let gate = Gate::start(&node, "");
     let consumer = "/rooms/ops.jobs/consumers/w";
-    assert_eq!(gate.post(&format!("{consumer}/fetch"), "").json(200)["messages"], serde_json::json!([]));
+    let fetched = gate.post(&format!("{consumer}/fetch"), "").json(200);
+    assert_eq!(fetched["messages"], serde_json::json!([]));
+    assert_eq!(fetched["notices"][0]["kind"], "deferred");
 
     for outcome in ["done", "failed"] {
         let refused = gate.post(&format!("{consumer}/settle"), &format!("{{\"{outcome}\":[1]}}"));
@@ -78,6 +80,43 @@ fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
     let list: serde_json::Value = serde_json::from_str(&node.ok("consumer list ops.jobs --json")).unwrap();
     let state = &list["consumers"][0];
     assert_eq!((&state["waiting"], &state["dead"]), (&1.into(), &0.into()), "{state}");
+}
+
+#[test]
+fn a_repeated_fetch_gets_the_same_job_and_uses_up_no_delivery() {
+    let node = Node::start();
+    node.ok("room create ops.jobs && u consumer put ops.jobs w --deliveries-max 1 --ack-wait 1h");
+    node.ok("pub ops.jobs one && u pub ops.jobs two");
+    let mut gate = Gate::start(&node, "");
+    let fetch = |gate: &Gate, key: &str| {
+        let fetched =
+            gate.send("POST", "/rooms/ops.jobs/consumers/w/fetch", &[("Idempotency-Key", key)], b"").json(200);
+        format!("{} {}", fetched["messages"][0]["text"], fetched["messages"][0]["deliveries"])
+    };
+
+    assert_eq!([fetch(&gate, "a"), fetch(&gate, "a"), fetch(&gate, "b")], ["\"one\" 1", "\"one\" 1", "\"two\" 1"]);
+    gate.kill_and_restart(&node);
+    assert_eq!(fetch(&gate, "a"), "\"one\" 1");
+}
+
+#[test]
+fn a_worker_hears_of_lost_jobs_and_chooses_the_delay_of_a_retry() {
+    let node = Node::start();
+    node.ok("room create ops.jobs --retain-messages 1 && u consumer put ops.jobs w && seq 3 | u pub ops.jobs --lines");
+    until("the loss is counted", || node.ok("consumer list ops.jobs --json").contains("\"missed\":2").then_some(()));
+    let gate = Gate::start(&node, "");
+    let consumer = "/rooms/ops.jobs/consumers/w";
+
+    let notice = &gate.post(&format!("{consumer}/fetch"), "").json(200)["notices"][0];
+    assert_eq!((&notice["kind"], &notice["total"]), (&"missed".into(), &2.into()));
+
+    let retry_in = |seconds: i32| {
+        gate.post(&format!("{consumer}/settle"), &format!("{{\"retry\":[3],\"retry_in_seconds\":{seconds}}}"))
+    };
+    assert_eq!([retry_in(-1).code(400), retry_in(604_801).code(400)], ["INVALID", "INVALID"]);
+    retry_in(7_000).json(200);
+    let said = node.shell("u consume ops.jobs w --until-empty");
+    assert!(said.err.contains("the first is due in 1h"), "{said:?}");
 }
 
 #[test]
