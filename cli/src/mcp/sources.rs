@@ -12,6 +12,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, RoomRole};
 
+use crate::commands::messages::agent::join_queues;
 use crate::envelope::{INBOX, Place, is_shared_with};
 use crate::exit::{Failure, Result};
 use crate::session::During;
@@ -38,6 +39,8 @@ struct Known {
     granted: BTreeSet<Bytes>,
     /// The reasons why rooms of the agent yield no tasks.
     problems: BTreeMap<Subject, String>,
+    /// A problem that is reported once.
+    warning: Option<String>,
 }
 
 /// Jobs of one room. Those that are left in it go back to the consumer, and their deliveries do not count.
@@ -89,6 +92,10 @@ impl Sources {
         if !known.jobs.contains_key(inbox) {
             let jobs = self.open_inbox(inbox).await?;
             known.jobs.insert(inbox.clone(), jobs);
+            if self.bus.identity().kind == DeviceKind::Agent {
+                let joined = Box::pin(join_queues(self.bus.client(), inbox, self.follows_rooms)).await;
+                known.warning = joined.err().map(|error| format!("register with work queues: {}", error.message));
+            }
         }
         if self.follows_rooms && known.listed.is_none_or(|listed| listed.elapsed() >= LISTING_LIFETIME) {
             self.follow_rooms(&mut known, inbox).await?;
@@ -97,15 +104,23 @@ impl Sources {
         Ok(known.jobs.clone())
     }
 
-    /// The rooms of the agent from which no tasks can be taken, and the tasks that could not be decrypted since the last
-    /// call, each with the reason.
+    /// The rooms of the agent from which no tasks can be taken, and the tasks that could not be read or were deleted
+    /// since the last call, each with the reason.
     pub async fn problems(&self) -> Vec<String> {
-        let known = self.known.lock().await;
+        let mut known = self.known.lock().await;
+        let warning = known.warning.take();
+        let notices = known.jobs.values().flat_map(Jobs::take_notices).map(|notice| notice.to_string());
         let deferred = known.jobs.values().flat_map(Jobs::take_deferred).map(|(task, refusal)| {
             let id = format!("{}/{}", task.subject, task.sequence);
             format!("task {id} from {} cannot be decrypted ({}), and is tried again later", task.user, refusal.as_str())
         });
-        known.problems.values().cloned().chain(deferred.collect::<BTreeSet<_>>()).collect()
+        known
+            .problems
+            .values()
+            .cloned()
+            .chain(warning)
+            .chain(notices.chain(deferred).collect::<BTreeSet<_>>())
+            .collect()
     }
 
     /// Returns whether a task becomes a dead letter instead of being delivered again.

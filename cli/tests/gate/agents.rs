@@ -8,7 +8,7 @@ use unibus_client::Unibus;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 
-use crate::node::Node;
+use crate::node::{Node, until};
 
 /// A host with a model.
 pub struct Host {
@@ -223,6 +223,58 @@ fn a_person_hears_of_a_task_that_failed_without_a_reply() {
 
     assert!(replied.as_str().unwrap().starts_with("agent.scout.to.alice/"), "{replied}");
     assert_eq!(asking.wait_with_output().unwrap().status.code(), Some(1));
+    scout.end();
+}
+
+#[test]
+fn a_work_queue_keeps_its_jobs_for_an_agent_that_has_never_run() {
+    let node = Node::start();
+    node.ok("agent new scout && u room create jobs --retain work && u consumer put jobs others");
+    node.ok(
+        "pub jobs earlier && u room member add jobs scout && u pub jobs dig && u consume jobs others --until-empty",
+    );
+    until("the earlier job is deleted", || {
+        node.ok("explain jobs 1 --consumer others").starts_with("deleted").then_some(())
+    });
+
+    let mut scout = Host::start(&node, "scout");
+
+    assert_eq!(scout.next()["text"], "dig");
+    scout.end();
+}
+
+#[test]
+fn a_work_queue_waits_only_for_an_agent_that_takes_its_jobs() {
+    let node = Node::start();
+    let waits = |room: &str| node.ok(&format!("consumer list {room} --all")).contains("scout\tinbox");
+    node.ok("agent new scout && u room create read --retain work && u room member add read scout --role reader");
+    node.ok("room create chat && u room member add chat scout");
+    assert_eq!(["read", "chat"].map(waits), [false, false]);
+
+    node.ok("room member role read scout member && u room update chat --retain work --yes");
+    assert_eq!(["read", "chat"].map(waits), [true, true]);
+
+    let mut scout = Host::with_options(&node, "scout", &["--inbox-only"]);
+    scout.ok("inbox", json!({ "wait_seconds": 0 }));
+    scout.end();
+    node.ok("room create later --retain work && u room member add later scout");
+    assert_eq!(["read", "chat", "later"].map(waits), [false, false, false]);
+}
+
+#[test]
+fn an_agent_hears_of_tasks_that_retention_has_deleted() {
+    let node = Node::start();
+    node.ok("agent new scout && u room update agent.scout.in --retain-messages 1 --yes");
+    node.ok("pub agent.scout.in lost && u pub agent.scout.in kept");
+    until("the loss is counted", || {
+        (node.shell("u check consumer agent.scout.in inbox").code == Some(1)).then_some(())
+    });
+    let mut scout = Host::start(&node, "scout");
+
+    let taken = scout.ok("inbox", json!({}));
+
+    assert_eq!(taken["messages"][0]["text"], "kept");
+    assert!(taken["problems"][0].as_str().is_some_and(|problem| problem.contains("deleted")), "{taken}");
     scout.end();
 }
 

@@ -1,6 +1,7 @@
 //! `agent`.
 
 mod ask;
+mod queues;
 mod rooms;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use crate::output::Output;
 use crate::profile::{Store, absolute};
 use crate::session::{During, Session, bus};
 use crate::time::{now_ms, rfc3339};
+pub use queues::join_queues;
 use rooms::filter;
 
 /// An agent that is not found within this time is away. The first look stores a keyring, which takes several round trips.
@@ -68,6 +70,9 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
     let consumer = INBOX.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
+    if let Err(error) = Box::pin(join_queues(&agent, &inbox, true)).await {
+        out.talk(format!("warning: work queues keep no jobs for {name} until the agent runs: {}", error.message));
+    }
     let profile = Profile::new(absolute(&path)?, ca_file(session, &path)?, session.credentials.nodes().into());
     // A profile that is in use because it is the only one would no longer be.
     if let Some((only, ProfileChoice::Only)) = profiles.choose_name(None)? {
