@@ -3,7 +3,7 @@
 use std::io;
 
 use serde_json::{Value, json};
-use unibus_client::Error;
+use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
 /// The exit codes. `check` has those of Nagios instead, and `lock` and `kv run` pass on that of their command.
@@ -135,7 +135,14 @@ impl Failure {
     pub fn of_code(code: ErrorCode, message: impl Into<String>) -> Self {
         let error = Error::new(code, message);
         // The remedies of codes name commands, but that of an unreadable message depends on its refusal.
-        let remedy = if error.refusal().is_some() { error.remedy() } else { remedy(code) };
+        let remedy = match error.refusal() {
+            Some(_) => error.remedy(),
+            None if error.has(Reason::RoomFull) => Some(
+                "`unibusctl room info ROOM` shows the size and the quota; an admin of the cluster can raise it with: \
+                 unibusctl policy quota ROOM --room-bytes SIZE",
+            ),
+            None => remedy(code),
+        };
         Self {
             exit: Exit::of(code),
             code: code.as_str().into(),

@@ -19,5 +19,6 @@ mod offline;
 mod org;
 mod plaintext;
 mod queues;
+mod space;
 mod state;
 mod steps;

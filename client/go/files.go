@@ -201,12 +201,16 @@ func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reade
 	if err != nil {
 		return err
 	}
-	parts := upload{room: r, policy: current.GetPolicy(), blob: blob}
-	defer parts.close()
-	if !parts.fits(expected) {
-		return notKept(blob)
+	quota, err := r.bus.quotaOf(ctx, current)
+	if err != nil {
+		return err
 	}
-	parts.isHolding = expected == 0 && !parts.fits(spoolBytesMax)
+	parts := upload{room: r, policy: current.GetPolicy(), blob: blob, quota: quota, used: current.SizeBytes}
+	defer parts.close()
+	if err := parts.check(expected); err != nil {
+		return err
+	}
+	parts.isHolding = expected == 0 && parts.check(spoolBytesMax) != nil
 
 	cipher, err := chacha20poly1305.NewX(blob.Key)
 	if err != nil {

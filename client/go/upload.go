@@ -2,10 +2,12 @@ package unibus
 
 import (
 	"context"
+	"errors"
 	"io"
 	"os"
 
 	"unibus/internal/fault"
+	"unibus/internal/names"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
@@ -27,6 +29,8 @@ type upload struct {
 	policy   *v1.RoomPolicy
 	blob     *v1.Blob
 	inFlight []*Pending
+	// The quota of the room in bytes, or 0, and its size when the upload began.
+	quota, used uint64
 
 	isHolding bool
 	// The first parts that are held back stay in memory. Later ones, all of the same length, go into a temporary file.
@@ -49,8 +53,26 @@ func remainingBytes(content io.Reader) (uint64, error) {
 	return 0, nil
 }
 
-// fits reports whether the room keeps all parts of a file of this size, together with the message that names it.
-func (u *upload) fits(size uint64) bool {
+// quotaOf returns the size above which a room refuses messages, or 0 if it is never full.
+func (b *Bus) quotaOf(ctx context.Context, room *v1.Room) (uint64, error) {
+	answer, err := v1.NewSpaceServiceClient(b.conn).GetQuotas(ctx, &v1.GetQuotasRequest{})
+	// Older nodes have no quotas.
+	if err != nil && !errors.Is(err, fault.VersionSkew) {
+		return 0, fault.Harmless(err)
+	}
+	for _, quota := range answer.GetQuotas().GetRooms() {
+		if names.Matches(quota.Filter, room.Subject) {
+			if retained := room.GetPolicy().GetRetention().GetMaxBytes(); 0 < retained && retained <= quota.SizeBytes {
+				return 0, nil
+			}
+			return quota.SizeBytes, nil
+		}
+	}
+	return 0, nil
+}
+
+// check fails unless the room takes and keeps all parts of a file of this size, and the message that names it.
+func (u *upload) check(size uint64) error {
 	entries := max((size+partBytes-1)/partBytes, 1) + 1
 	bytes := size + entries*entryBytes + descriptionBytes + uint64(len(u.blob.Name))
 	if u.policy.GetEncrypt() || u.policy.GetSign() {
@@ -58,16 +80,29 @@ func (u *upload) fits(size uint64) bool {
 	}
 	limits := u.policy.GetRetention()
 	isWithin := func(amount, limit uint64) bool { return limit == 0 || amount <= limit }
-	return isWithin(entries, limits.GetMaxMessages()) && isWithin(bytes, limits.GetMaxBytes())
+	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(bytes, limits.GetMaxBytes()) {
+		return notKept(u.blob)
+	}
+	if isWithin(u.used+bytes, u.quota) {
+		return nil
+	}
+
+	code := fault.DiskFull
+	if bytes > u.quota {
+		code = fault.QuotaExceeded
+	}
+	const problem = "put %.80q: found at least %d bytes, but the room has used %d bytes of its quota of %d"
+	err := fault.New(code, problem, u.blob.Name, size, u.used, u.quota)
+	return fault.Advise(err, "ask an admin of the cluster for a larger quota")
 }
 
 // add takes the next part, whose content the blob's size already includes. After the last one, all parts are stored.
 func (u *upload) add(ctx context.Context, sealed []byte, isLast bool) error {
-	switch {
-	case !u.fits(u.blob.Size) && len(u.inFlight) > 0:
-		return fault.Uncertain(notKept(u.blob))
-	case !u.fits(u.blob.Size):
-		return notKept(u.blob)
+	switch refusal := u.check(u.blob.Size); {
+	case refusal != nil && len(u.inFlight) > 0:
+		return fault.Uncertain(refusal)
+	case refusal != nil:
+		return refusal
 	case u.isHolding && !isLast && u.hold(sealed):
 		return nil
 	case u.isHolding:

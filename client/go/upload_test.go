@@ -23,3 +23,30 @@ func TestARefusedStreamPushesNothingOut(t *testing.T) {
 	ok(s.room.GetFile(s.ctx, kept.Sequence, path))
 	same(t, "the earlier file is whole", bytes.Equal(ok(os.ReadFile(path)), content), true)
 }
+
+func TestAFileThatWouldFillTheQuotaLeavesNoParts(t *testing.T) {
+	s := newScene(t)
+	user{}.ctl("policy", "quota", s.room.Subject(), "--room-bytes", "1MiB")
+	ok(s.room.PutFile(s.ctx, "first", bytes.NewBuffer(make([]byte, 500<<10))))
+
+	_, err := s.room.PutFile(s.ctx, "second", bytes.NewBuffer(make([]byte, 900<<10)))
+
+	fails(t, err, ErrDiskFull, "quota")
+	ok(s.room.PutFile(s.ctx, "third", bytes.NewBuffer(make([]byte, 400<<10))))
+}
+
+func TestAPublisherWaitsForAFullRoomInOrder(t *testing.T) {
+	s := newScene(t)
+	user{}.ctl("policy", "quota", s.room.Subject(), "--room-bytes", "20KiB")
+	var pending []*Pending
+	for range 20 {
+		pending = append(pending, ok(s.room.Enqueue(s.ctx, make([]byte, 30<<10))))
+	}
+	first := ok(pending[0].Wait(s.ctx)).Sequence
+
+	user{}.ctl("policy", "quota", s.room.Subject(), "--room-bytes", "none")
+
+	for i, answer := range pending {
+		same(t, "the sequence", ok(answer.Wait(s.ctx)).Sequence, first+uint64(i))
+	}
+}

@@ -59,16 +59,21 @@ impl SubjectFilter {
 
     /// Returns whether it selects `subject`.
     pub fn matches(&self, subject: &Subject) -> bool {
-        let mut wanted = self.0.split('.');
-        let mut tokens = subject.0.split('.');
-        loop {
-            match (wanted.next(), tokens.next()) {
-                (None, None) => return true,
-                (Some(">"), Some(_)) => return true,
-                (Some("*"), Some(_)) => {}
-                (Some(want), Some(token)) if want == token => {}
-                _ => return false,
-            }
+        matches(&self.0, &subject.0)
+    }
+}
+
+/// Like [`SubjectFilter::matches`], for texts that were checked before they were stored.
+pub(crate) fn matches(filter: &str, subject: &str) -> bool {
+    let mut wanted = filter.split('.');
+    let mut tokens = subject.split('.');
+    loop {
+        match (wanted.next(), tokens.next()) {
+            (None, None) => return true,
+            (Some(">"), Some(_)) => return true,
+            (Some("*"), Some(_)) => {}
+            (Some(want), Some(token)) if want == token => {}
+            _ => return false,
         }
     }
 }

@@ -26,6 +26,7 @@ const API: &[&str] = &[
     "unibus/v1/invitation.proto",
     "unibus/v1/policy.proto",
     "unibus/v1/state.proto",
+    "unibus/v1/space.proto",
 ];
 /// Files that only nodes need.
 const NODES: &[&str] = &["unibus/peer/v1/peer.proto", "unibus/log/v1/log.proto", "unibus/row/v1/row.proto"];

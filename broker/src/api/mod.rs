@@ -30,6 +30,7 @@ mod remote;
 mod restores;
 mod rooms;
 pub mod server;
+mod space;
 mod state;
 mod status;
 mod users;
@@ -55,6 +56,7 @@ use unibus_proto::v1::message_service_server::MessageServiceServer;
 use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
+use unibus_proto::v1::space_service_server::SpaceServiceServer;
 use unibus_proto::v1::state_service_server::StateServiceServer;
 use unibus_proto::v1::user_service_server::UserServiceServer;
 use unibus_proto::v1::work_service_server::WorkServiceServer;
@@ -84,6 +86,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(EnrollmentServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(InvitationServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(PolicyServiceServer))
+        .add_service(limited!(SpaceServiceServer))
         .add_service(limited!(UserServiceServer))
         .add_service(limited!(GrantServiceServer))
         .add_service(limited!(DeviceServiceServer))

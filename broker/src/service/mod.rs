@@ -44,6 +44,7 @@ use people::challenges::Challenges;
 use people::enrollment::Enrollments;
 use people::sign_in;
 use rooms::quota::Quotas;
+use rooms::space::KnownQuotas;
 pub use rooms::subscribe::Subscription;
 
 /// The API of a node. Clones share everything.
@@ -71,6 +72,7 @@ struct Inner<E: Env> {
     config: OnceLock<Vec<ConfigValue>>,
     certificates: InUse,
     quotas: OnceLock<Quotas>,
+    space_quotas: Mutex<KnownQuotas>,
     watched: Watched,
     /// A permit for each backup that this node may send.
     backups: Arc<Semaphore>,
@@ -107,6 +109,7 @@ impl<E: Env> Service<E> {
                 config: OnceLock::new(),
                 certificates: InUse::default(),
                 quotas: OnceLock::new(),
+                space_quotas: Mutex::default(),
                 watched: Watched::default(),
                 backups: Arc::new(Semaphore::new(cluster::backup::BACKUPS_MAX)),
                 heard: AtomicBool::new(false),

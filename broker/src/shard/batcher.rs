@@ -38,6 +38,8 @@ const PASSED_MAX: usize = 256;
 pub struct Published {
     /// Covers each message once, in order.
     pub outcomes: Vec<PublishOutcome>,
+    /// Index of the entry.
+    pub(crate) index: u64,
     /// Log time of the entry.
     pub at_ms: u64,
     /// The shard's current leader, if known.
@@ -190,7 +192,7 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
             // Once per entry: asking Raft for each publish would cost more than the rest of the answer.
             let status = shards.group(shard).map(Group::status);
             let (leader, voters) = status.map_or((None, 0), |status| (status.leader, status.voters.len() as u32));
-            split(committed.reply, leader, voters, answers.len())
+            split(committed.reply, committed.index, leader, voters, answers.len())
         }
         Err(failure) => vec![Err(failure); answers.len()],
     };
@@ -201,11 +203,17 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
 }
 
 /// Splits the reply to a batch into one result per group.
-fn split(reply: log::Reply, leader: Option<NodeId>, voters: u32, groups: usize) -> Vec<Result<Published, Failure>> {
+fn split(
+    reply: log::Reply,
+    index: u64,
+    leader: Option<NodeId>,
+    voters: u32,
+    groups: usize,
+) -> Vec<Result<Published, Failure>> {
     let at_ms = reply.at_ms;
     match reply.reply {
         Some(Reply::Publish(publish)) if publish.groups.len() == groups => {
-            let published = |outcomes| Published { outcomes, at_ms, leader, voters };
+            let published = |outcomes| Published { outcomes, index, at_ms, leader, voters };
             publish.groups.into_iter().map(|group| Ok(published(group.outcomes))).collect()
         }
         Some(Reply::Rejected(reject)) => vec![Err(reject.into()); groups],
@@ -325,8 +333,8 @@ mod tests {
         };
         let groups = vec![outcome(1), outcome(7)];
         let reply = log::Reply { at_ms: 9, reply: Some(Reply::Publish(log::PublishReply { groups })) };
-        let results = split(reply.clone(), Some(NodeId(1)), 3, 2);
+        let results = split(reply.clone(), 5, Some(NodeId(1)), 3, 2);
         assert_eq!(results[1].as_ref().expect("published").outcomes[0].first_number, 7);
-        assert!(split(reply, None, 3, 3).iter().all(Result::is_err));
+        assert!(split(reply, 5, None, 3, 3).iter().all(Result::is_err));
     }
 }

@@ -83,6 +83,10 @@ fn a_room_that_one_may_not_read_answers_byte_for_byte_as_one_that_is_not_there()
         assert!(hidden.len() >= 8, "{} RPCs name a room", hidden.len());
         for line in hidden {
             for caller in ["stranger", "reader", "member", "room-adm", "clu-adm"] {
+                // An admin of the cluster may purge every room.
+                if caller == "clu-adm" && ["RoomService/PurgeRoom", "ErasureService/BeginWipe"].contains(&line.rpc) {
+                    continue;
+                }
                 let mut answers = Vec::new();
                 for object in ["other", "absent"] {
                     let request = world.request(line.rpc, caller, object).await;

@@ -156,7 +156,10 @@ impl World {
             "PolicyService" if method == "SetPolicy" => {
                 SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
             }
-            "PolicyService" => vec![],
+            "SpaceService" if method == "SetQuota" => {
+                SetQuotaRequest { request_id: unique(16), change: Some(QuotaChange::rooms_per_user(0)) }.encode_to_vec()
+            }
+            "PolicyService" | "SpaceService" => vec![],
             "InvitationService" => invitation_request(method, Self::handle(caller, object)),
             _ => panic!("{rpc}: no request is known for it"),
         };
@@ -271,7 +274,7 @@ impl World {
             "ExplainDelivery" => ExplainDeliveryRequest { room, name, sequence: 1 }.encode_to_vec(),
             "ListFilters" => Vec::new(),
             "ChangeFilter" => filter.encode_to_vec(),
-            "FindWork" => FindWorkRequest { filter: filter.filter, name, wait_ms: 0 }.encode_to_vec(),
+            "FindWork" => FindWorkRequest { filter: filter.filter, name, ..FindWorkRequest::default() }.encode_to_vec(),
             "Ack" => AckRequest { room, name, ..AckRequest::default() }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }

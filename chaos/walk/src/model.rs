@@ -28,6 +28,8 @@ pub struct Model {
     pub granted: BTreeSet<User>,
     pub filters: BTreeMap<User, Terms>,
     pub forbids_plaintext: bool,
+    /// The quota of each subject in bytes, which outlives its room.
+    pub quotas: BTreeMap<Place, u64>,
 }
 
 #[derive(Clone)]

@@ -349,11 +349,12 @@ pub enum Command {
     Check(CheckArgs),
     #[allow(missing_docs)]
     Verify(VerifyArgs),
-    /// Shows and changes the cluster's policy, which can forbid plaintext rooms
+    /// Shows and changes the cluster's policy: quotas, and whether plaintext rooms are allowed
     #[command(
         subcommand,
         before_help = "Examples:
   unibusctl policy show
+  unibusctl policy quota 'logs.>' --room-bytes 1GiB
   unibusctl policy plaintext forbid --except 'metrics.>'",
         after_help = "Next: unibusctl check posture"
     )]

@@ -78,7 +78,8 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
         /// If `true`, messages published from now on can also be read by members who join the room later. If `false`,
-        /// those members cannot read them. The change does not affect messages that are already in the room
+        /// those members read no earlier messages, including the ones that were published while it was `true`. Current
+        /// members keep their access
         #[arg(long, value_name = "BOOL")]
         share_history: Option<bool>,
         /// Use keyrings for the messages published from now on, so that an identity file is enough to read them. This
@@ -109,7 +110,8 @@ pub enum RoomCommand {
         /// Maximum number of rooms to list
         #[arg(long, default_value_t = 100, value_name = "ROOMS")]
         limit: u32,
-        /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`
+        /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`. A cluster admin gets the rooms of
+        /// all users, each with its admins
         #[arg(long)]
         all: bool,
     },
@@ -184,10 +186,12 @@ pub enum RoomCommand {
         #[command(flatten)]
         wipe: WipeArgs,
     },
-    /// Deletes the oldest messages of a room (room admins only)
+    /// Deletes the oldest messages of a room (room admins and cluster admins only)
     ///
     /// The messages become unreadable at once. Their bytes leave the nodes' files within an hour, or right away with
     /// --wait. Backups that were taken earlier keep them.
+    ///
+    /// A cluster admin can purge any room, also when the disks are full. The audit log records such a purge.
     #[command(
         before_help = "Examples:
   unibusctl room purge ops.dpkg --before 4711

@@ -7,4 +7,5 @@ pub(crate) mod grants;
 pub(crate) mod invitations;
 pub(crate) mod membership;
 pub(crate) mod policy;
+pub(crate) mod space;
 pub(crate) mod users;

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use chacha20poly1305::aead::{Aead, KeyInit};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
+use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
 use unibus_proto::code::Outcome;
@@ -71,7 +72,8 @@ fn altered(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
 }
 
-/// Writes a blob into a room. It fails with `QUOTA_EXCEEDED` if the room's retention cannot keep the blob.
+/// Writes a blob into a room. It fails with `QUOTA_EXCEEDED` if the room's retention or quota cannot keep the
+/// blob, and with `DISK_FULL` if too little of the quota is left.
 pub struct BlobWriter {
     publisher: Publisher,
     cipher: Parts,
@@ -81,6 +83,8 @@ pub struct BlobWriter {
     held: BytesMut,
     waiting: VecDeque<Receipt>,
     policy: RoomPolicy,
+    /// The room's quota in bytes.
+    limit: Option<u64>,
     /// The parts so far, while the blob may still turn out too large for the room.
     spool: Option<Spool>,
 }
@@ -95,12 +99,15 @@ impl<P: Platform> Client<P> {
             nonce_prefix: Bytes::copy_from_slice(&prefix),
             ..Blob::default()
         };
-        let publisher = self.publisher(room).open().await?;
+        let (publisher, quotas) = try_join(self.publisher(room).open(), self.quotas()).await?;
         let held = BytesMut::with_capacity(2 * FILE_PART_BYTES);
         let waiting = VecDeque::new();
         let policy = publisher.room().policy.unwrap_or_default();
-        let spool = (!capacity::fits(policy, name, spool::BYTES_MAX)).then(Spool::default);
-        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting, policy, spool })
+        let limit = quotas.limit(&publisher.room().subject, Some(policy));
+        let is_ample = capacity::fits(policy, name, spool::BYTES_MAX)
+            && capacity::check_quota(publisher.room(), limit, name, spool::BYTES_MAX).is_ok();
+        let spool = (!is_ample).then(Spool::default);
+        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting, policy, limit, spool })
     }
 
     /// Begins to read a blob of a room, as a message of that room describes it.
@@ -134,7 +141,7 @@ impl BlobWriter {
 
     fn check_fits(&self, size: u64) -> Result<(), Error> {
         if capacity::fits(self.policy, &self.blob.name, size) {
-            return Ok(());
+            return capacity::check_quota(self.publisher.room(), self.limit, &self.blob.name, size);
         }
         let (effect, outcome) = match self.waiting.is_empty() {
             true => ("nothing was stored", Outcome::None),

@@ -345,6 +345,8 @@ impl<P: Platform> Client<P> {
     }
 
     /// Deletes the entries of a room before a place for every reader, and returns the room after that.
+    ///
+    /// An admin of the cluster may purge any room. The audit log records it unless the admin may manage that room.
     pub async fn purge_room(&self, room: impl Into<RoomKey>, before: PurgeBefore) -> Result<v1::Room, Error> {
         let before = match before {
             PurgeBefore::Sequence(sequence) => v1::purge_room_request::Before::Sequence(sequence.0),

@@ -248,6 +248,18 @@ pub fn commands() -> Vec<Command> {
             actor: "alice".into(),
             origin: "local socket of n1".into(),
         }),
+        Command::QuotaSet(log::QuotaSet {
+            request_id: id(1),
+            change: Some(unibus_proto::v1::QuotaChange::room(&"logs.>".parse().unwrap(), 1 << 30)),
+            actor: "alice".into(),
+            origin: "n1".into(),
+        }),
+        Command::RoomReclaim(log::RoomReclaim {
+            room_id: id(4),
+            before_sequence: 7,
+            actor: "alice".into(),
+            origin: "n1".into(),
+        }),
         Command::InvitationPut(log::InvitationPut {
             request_id: id(1),
             invitation: Some(document("invitation")),
@@ -425,6 +437,7 @@ pub fn directory_row() -> row::DirectoryRow {
         event: Some(signed()),
         actor: Some(proof()),
         event_hash: hash(3),
+        creator: String::new(),
     }
 }
 

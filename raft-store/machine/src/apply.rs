@@ -25,6 +25,7 @@ use crate::meta::grant;
 use crate::meta::invitation;
 use crate::meta::node;
 use crate::meta::policy;
+use crate::meta::quota;
 use crate::meta::recovery;
 use crate::meta::user;
 use crate::publish;
@@ -115,6 +116,7 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::UserChange(change) => user::change(step, change),
         Command::UserRekey(rekey) => user::rekey(step, rekey),
         Command::PolicySet(set) => policy::set(step, &set),
+        Command::QuotaSet(set) => quota::set(step, &set),
         Command::InvitationPut(put) => invitation::put(step, &put),
         Command::InvitationWithdraw(withdraw) => invitation::withdraw(step, &withdraw),
         Command::InvitationAccept(accept) => invitation::accept(step, &accept),
@@ -154,6 +156,7 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::FeatureLevel(raise) => cluster::raise_level(step, raise),
         Command::RoomForget(forget) => closing::forget_in_directory(step, &forget),
         Command::RoomPurge(purge) => closing::purge(step, &purge),
+        Command::RoomReclaim(reclaim) => closing::reclaim(step, &reclaim),
         Command::KeyringPut(put) => keyring::put(step, put),
         Command::WrapsAdd(add) => keyring::add_wraps(step, add),
         Command::SegmentRewrite(command) => rewrite::apply(step, command),
@@ -163,6 +166,7 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::StateWrite(write) => state::write(step, write),
         Command::LockRenew(renew) => state::renew(step, renew),
         Command::StateTick(tick) => state::tick(step, &tick),
+        Command::LocksOrphaned(orphaned) => state::orphans::pause(step, &orphaned),
     }
 }
 
@@ -181,6 +185,7 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::UserChange(_) => ("UserChange", GroupKind::Meta),
         Command::UserRekey(_) => ("UserRekey", GroupKind::Meta),
         Command::PolicySet(_) => ("PolicySet", GroupKind::Meta),
+        Command::QuotaSet(_) => ("QuotaSet", GroupKind::Meta),
         Command::InvitationPut(_) => ("InvitationPut", GroupKind::Meta),
         Command::InvitationWithdraw(_) => ("InvitationWithdraw", GroupKind::Meta),
         Command::InvitationAccept(_) => ("InvitationAccept", GroupKind::Meta),
@@ -220,6 +225,7 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::FeatureLevel(_) => ("FeatureLevel", GroupKind::Any),
         Command::RoomForget(_) => ("RoomForget", GroupKind::Any),
         Command::RoomPurge(_) => ("RoomPurge", GroupKind::Shard),
+        Command::RoomReclaim(_) => ("RoomReclaim", GroupKind::Any),
         Command::KeyringPut(_) => ("KeyringPut", GroupKind::Shard),
         Command::WrapsAdd(_) => ("WrapsAdd", GroupKind::Shard),
         Command::SegmentRewrite(_) => ("SegmentRewrite", GroupKind::Shard),
@@ -229,6 +235,7 @@ fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
         Command::StateWrite(_) => ("StateWrite", GroupKind::Shard),
         Command::LockRenew(_) => ("LockRenew", GroupKind::Shard),
         Command::StateTick(_) => ("StateTick", GroupKind::Shard),
+        Command::LocksOrphaned(_) => ("LocksOrphaned", GroupKind::Shard),
     };
     match (kind, group.is_meta()) {
         (GroupKind::Any, _) | (GroupKind::Meta, true) | (GroupKind::Shard, false) => Ok(()),

@@ -15,8 +15,8 @@ use unibus_raft_store::env::Env;
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// A room that the caller found, with the caller's rights there; at least one, as the room would not be found
-/// otherwise.
+/// A room that the caller found, with the caller's rights there. Only an admin of the cluster finds a room
+/// without any.
 #[derive(Clone, Debug)]
 pub(in crate::service) struct Access {
     pub(in crate::service) room: RoomId,

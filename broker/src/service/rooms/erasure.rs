@@ -67,11 +67,14 @@ impl<E: Env> Service<E> {
     pub async fn begin_wipe(&self, caller: &Caller, request: BeginWipeRequest) -> Outcome<BeginWipeResponse> {
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
-        let access = match self.visible_now(caller, &wanted).await {
-            Err(failure) if failure.code == ErrorCode::RoomClosed => self.removed(user, &wanted).ok_or(failure)?,
-            found => found?,
+        let found = match self.visible_now(caller, &wanted).await {
+            Err(failure) if failure.code == ErrorCode::RoomClosed => self.removed(user, &wanted).ok_or(failure),
+            found => found,
         };
-        check_manages(user, &access)?;
+        let access = match found.and_then(|access| check_manages(user, &access).map(|()| access)) {
+            Ok(access) => access,
+            Err(refusal) => self.as_operator(caller, &wanted, refusal).await?,
+        };
         self.enable_level("wiping deleted messages", WIPES_LEVEL).await?;
 
         // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.

@@ -117,7 +117,6 @@ impl<E: Env> Service<E> {
         if request.messages.iter().any(|message| message.reply_to.is_some()) {
             self.enable_reply_checks(access.shard).await?;
         }
-        let Access { shard, .. } = access;
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         let group = PublishGroup {
             room_id: request.room_id,
@@ -131,7 +130,10 @@ impl<E: Env> Service<E> {
             kept_ms: self.producer_kept_ms(request.kept_ms),
             ttl_ms: request.ttl_ms,
         };
-        let queued = self.shards().publish(shard, group, spans)?;
+        let queued = match self.size_limit(&access.row).filter(|_| !is_question) {
+            Some(limit) => self.publish_within(limit, access, group, spans)?.boxed().left_future(),
+            None => self.shards().publish(access.shard, group, spans)?.right_future(),
+        };
         let service = self.clone();
         let stored = async move {
             let published = queued.await?;

@@ -15,22 +15,23 @@ mod pages;
 pub(super) mod quota;
 mod restores;
 mod signatures;
+pub(super) mod space;
 mod state;
 pub(super) mod subscribe;
+mod usage;
 
 use prost::Message;
 use unibus_machine::{GUESTS_LEVEL, RosterCheck, SIGNED_ROOMS_LEVEL, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
-use unibus_proto::log::{RoomPurge, RosterAppend, proposal::Command, reply::Reply};
+use unibus_proto::log::{RosterAppend, proposal::Command, reply::Reply};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{
     ActorProof, AppendRosterRequest, AppendRosterResponse, CreateRoomRequest, CreateRoomResponse, GetRoomRequest,
-    GetRoomResponse, ListMembersRequest, ListMembersResponse, ListRoomsRequest, ListRoomsResponse, PurgeRoomRequest,
-    PurgeRoomResponse, ReadRosterRequest, ReadRosterResponse, Room, RoomMember, RoomPolicy, RosterEvent, RosterOp,
-    Signed, purge_room_request,
+    GetRoomResponse, ListMembersRequest, ListMembersResponse, ListRoomsRequest, ListRoomsResponse, ReadRosterRequest,
+    ReadRosterResponse, Room, RoomMember, RoomPolicy, RosterEvent, RosterOp, Signed,
 };
 use unibus_raft_store::env::Env;
 
@@ -227,30 +228,6 @@ impl<E: Env> Service<E> {
         Ok(AppendRosterResponse { sequence, room })
     }
 
-    /// Deletes the oldest entries of a room.
-    pub async fn purge_room(&self, caller: &Caller, request: PurgeRoomRequest) -> Outcome<PurgeRoomResponse> {
-        let (user, _) = caller.user()?;
-        let wanted = Wanted::of(request.room.as_ref())?;
-        let access = self.visible_now(caller, &wanted).await?;
-        if !access.may.manage {
-            let subject = access.row.subject;
-            return Err(Failure::forbidden(format!(
-                "purge {subject}: {user} is not an admin of the room; ask one of its admins"
-            )));
-        }
-        self.check_member_key(user, &access)?;
-        let before_sequence = match request.before {
-            Some(purge_room_request::Before::Sequence(sequence)) => sequence,
-            Some(purge_room_request::Before::TimeMs(time_ms)) => self.first_at(&access, time_ms).await?,
-            None => return Err(Failure::invalid("before: not set, expected a sequence or a time")),
-        };
-        self.needs_level("purging rooms", REMOVALS_LEVEL).await?;
-        let purge = RoomPurge { room_id: access.room.to_bytes(), user: user.to_string(), before_sequence };
-        self.shards().propose_and_see(access.shard, Command::RoomPurge(purge)).await?;
-        let room = self.visible_here(user, &Wanted::Id(access.room)).map(|access| self.describe(&access));
-        Ok(PurgeRoomResponse { room })
-    }
-
     /// Runs the state machine's own check on the local rows, and again after a barrier if they refuse.
     async fn admit_roster(&self, shard: GroupId, event: &Signed, actor: &ActorProof) -> Outcome<()> {
         let cluster = self.inner.parts.identity.cluster;
@@ -328,7 +305,9 @@ impl<E: Env> Service<E> {
             let message = format!(
                 "add {user}: the key fingerprint in the request does not match the user's current key, which may \
                  have been replaced; look up the user again, and repeat the request with the current fingerprint. A \
-                 device that knows the earlier key must first run `unibusctl device verify DEVICE {user}`"
+                 device that knows the earlier key must first run `unibusctl device verify DEVICE {user}`. A program \
+                 without a key store knows that key from its trust file; renew the file with `unibusctl trust export \
+                 --out FILE`, and restart the program"
             );
             return Err(Failure::new(ErrorCode::Invalid, message));
         }

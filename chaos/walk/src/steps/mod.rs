@@ -11,6 +11,7 @@ mod publish;
 mod read;
 mod requests;
 mod rooms;
+mod space;
 mod state;
 
 use std::time::Duration;
@@ -46,6 +47,8 @@ impl World {
                 ok(true).boxed_local()
             }
             Action::Inspect => self.inspect().boxed_local(),
+            Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
+            Action::Reclaim { fills_disks } => self.reclaim(user, fills_disks).boxed_local(),
             Action::TogglePolicy => self.toggle_policy().boxed_local(),
             Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),
             Action::Backup => self.back_up().boxed_local(),
@@ -59,6 +62,13 @@ impl World {
             Action::CreateRoom(protection, keeping) => self.create_room(place, protection, keeping).boxed_local(),
 
             _ if !self.model.rooms.contains_key(&place) => ok(false).boxed_local(),
+            // These steps expect all of their messages to be stored.
+            Action::PublishWithId(_) | Action::Reply | Action::ReadBusy(_)
+                if self.model.quotas.contains_key(&place) =>
+            {
+                ok(false).boxed_local()
+            }
+            Action::Quota(free) => self.set_quota(user, place, free).boxed_local(),
             Action::RemoveRoom => self.remove_room(user, place).boxed_local(),
             Action::Keep(keeping) => self.keep(user, place, keeping).boxed_local(),
             Action::Purge(kept) => self.purge(user, place, kept).boxed_local(),

@@ -44,6 +44,7 @@ impl World {
         ensure!(Counts, plaintext.len() == expected, "the plaintext rooms are {plaintext:?}");
         let policy = site.insist(async || client.policy().await).await?;
         ensure!(Kept, policy.forbids_plaintext == model.forbids_plaintext, "the policy is {policy:?}");
+        self.check_quotas().await?;
         let audit = site.insist(async || client.audit(0, 1_000).await).await?;
         ensure!(Counts, audit.entries.len() as u64 == audit.head_sequence, "the audit log lacks entries");
 

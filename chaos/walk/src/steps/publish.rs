@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use unibus_chaos::sim::grpc::SimPlatform;
 use unibus_client::state::When;
-use unibus_client::{Error, RoomPublisher};
+use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::FILE_PART_BYTES;
 
@@ -72,6 +72,8 @@ impl World {
         if self.site.explains(&error, began) {
             self.site.heal().await?;
             self.audit(place).await?;
+        } else if is_allowed && error.has(Reason::RoomFull) {
+            self.check_full(place, &error).await?;
         } else {
             ensure!(Progress, !is_allowed, "a publish failed: {error}");
             self.check_unchanged(place, &error).await?;
@@ -161,6 +163,8 @@ impl World {
             self.record(place, sent, &answer)?;
         }
         let Err(error) = answer else { return Ok(true) };
+        let is_over_quota = error.has(Reason::RoomFull) || error.code == ErrorCode::QuotaExceeded;
+        let fits = fits && !(is_over_quota && self.model.quotas.contains_key(&place));
         self.judge(place, fits && self.model.may_publish(user, place), began, error).await
     }
 

@@ -13,7 +13,7 @@ use crate::route::{Keeping, Place, Protection, Role, Scope, User};
 use crate::verdict::{Checked, ensure};
 use crate::world::World;
 
-fn settings(protection: Protection, keeping: Keeping) -> RoomSettings {
+pub fn settings(protection: Protection, keeping: Keeping) -> RoomSettings {
     let retention = match keeping {
         Keeping::Always | Keeping::UntilDone => None,
         Keeping::Entries(max_messages) => Some(RoomRetention { max_messages, ..RoomRetention::default() }),

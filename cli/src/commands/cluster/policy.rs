@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 use unibus_client::{Client, Error};
-use unibus_proto::v1::{ClusterPolicy, PlaintextRoom};
+use unibus_proto::v1::{ClusterPolicy, PlaintextRoom, QuotaChange, Quotas};
 
 use crate::args::{Global, PlaintextCommand, PolicyCommand};
 use crate::exit::Result;
-use crate::output::{Output, count};
+use crate::output::{Output, bytes, count};
 use crate::session::{During, Session};
 
 /// Subjects that one line names.
@@ -16,7 +16,14 @@ const NAMED_MAX: usize = 10;
 pub async fn run(command: &PolicyCommand, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let policy = match command {
-        PolicyCommand::Show => return show(&client.policy().await.during("read the policy")?, out),
+        PolicyCommand::Show => return show_all(&client, out).await,
+        PolicyCommand::Quota { filter, room_bytes, rooms_per_user } => {
+            let change = match filter {
+                Some(filter) => QuotaChange::room(filter, room_bytes.unwrap_or_default()),
+                None => QuotaChange::rooms_per_user(rooms_per_user.unwrap_or_default()),
+            };
+            return set_quota(&client, change, out).await;
+        }
         PolicyCommand::Plaintext(PlaintextCommand::Allow) => ClusterPolicy::default(),
         PolicyCommand::Plaintext(PlaintextCommand::Forbid { except }) => ClusterPolicy {
             forbids_plaintext: true,
@@ -24,7 +31,7 @@ pub async fn run(command: &PolicyCommand, global: &Global, out: Output) -> Resul
         },
     };
     client.set_policy(policy.clone()).await.during("change the policy")?;
-    show(&policy, out)?;
+    out.either("policy", || describe(&policy), || in_words(&policy))?;
     let remaining = rooms_against(&client, &policy).await.during("the policy is in force; list the plaintext rooms")?;
     if !remaining.is_empty() {
         out.talk(format!("warning: {}", remaining_words(&remaining)));
@@ -33,8 +40,33 @@ pub async fn run(command: &PolicyCommand, global: &Global, out: Output) -> Resul
     Ok(())
 }
 
-fn show(policy: &ClusterPolicy, out: Output) -> Result<()> {
-    out.either("policy", || describe(policy), || in_words(policy))
+async fn show_all(client: &Client, out: Output) -> Result<()> {
+    let (policy, quotas) = futures::try_join!(client.policy(), client.quotas()).during("read the policy")?;
+    let mut value = describe(&policy);
+    value["quotas"] = describe_quotas(&quotas);
+    out.either("policy", || value, || [vec![in_words(&policy)], quota_lines(&quotas)].concat().join("\n"))
+}
+
+async fn set_quota(client: &Client, change: QuotaChange, out: Output) -> Result<()> {
+    client.set_quota(change).await?;
+    let quotas = client.quotas().await.during("the change is in force; read the quotas")?;
+    let lines = quota_lines(&quotas);
+    let words = || if lines.is_empty() { "there are no quotas".into() } else { lines.join("\n") };
+    out.either("quotas", || describe_quotas(&quotas), words)?;
+    out.hint("next: unibusctl room list --all");
+    Ok(())
+}
+
+fn quota_lines(quotas: &Quotas) -> Vec<String> {
+    let sizes = quotas.rooms.iter().map(|it| format!("quota for {}: {} per room", it.filter, bytes(it.size_bytes)));
+    let rooms = Some(quotas.rooms_per_user).filter(|rooms| *rooms > 0);
+    sizes.chain(rooms.map(|rooms| format!("quota for each user: {}", count(rooms, "room")))).collect()
+}
+
+fn describe_quotas(quotas: &Quotas) -> Value {
+    let rooms: Vec<_> =
+        quotas.rooms.iter().map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes })).collect();
+    json!({ "rooms": rooms, "rooms_per_user": quotas.rooms_per_user })
 }
 
 /// The subjects of the existing plaintext rooms that the policy would not let anybody create.

@@ -14,6 +14,7 @@ use unibus_proto::v1::{ConnectedUser, Consumer, GetStatusResponse, NodeStatus, R
 use super::status::{headline, is_ready};
 use crate::args::{Global, TopArgs, TopOrder};
 use crate::commands::rooms::room::hex;
+use crate::commands::rooms::usage;
 use crate::exit::{Failure, Result};
 use crate::output::{Column, Output, Rendered, bytes, fold, render, terminal_width, thousands};
 use crate::session::{During, Session};
@@ -58,7 +59,7 @@ pub async fn run(args: &TopArgs, global: &Global, out: Output) -> Result<()> {
 
 async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
     let is_screen = out.out_tty && !out.json && !args.once;
-    let mut before = Sample::take(client, args.filter.as_ref()).await?;
+    let mut before = Sample::take_all(client, args.filter.as_ref()).await?;
     if is_screen {
         // Rates need two samples; all else is known at once.
         out.line("\x1b[2J")?;
@@ -66,7 +67,7 @@ async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
     }
     loop {
         tokio::time::sleep(args.every).await;
-        let now = match Sample::take(client, args.filter.as_ref()).await {
+        let now = match Sample::take_all(client, args.filter.as_ref()).await {
             Ok(now) => now,
             Err(failure) if args.once => return Err(failure),
             // The watcher continues while the cluster is unreachable.
@@ -116,9 +117,27 @@ pub struct Sample {
 impl Sample {
     /// Asks the cluster; the filter selects rooms and consumers.
     pub async fn take(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
+        Self::with_rooms(client, filter, rooms(client, filter)).await
+    }
+
+    /// Like [`take`](Self::take), but an admin of the cluster gets the rooms of all users.
+    async fn take_all(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
+        let all = async {
+            match usage::list(client, filter, ROOMS_MAX).await.during("top, list rooms")? {
+                Some((all, has_more)) => Ok((all.into_iter().filter_map(|usage| usage.room).collect(), has_more)),
+                None => rooms(client, filter).await,
+            }
+        };
+        Self::with_rooms(client, filter, all).await
+    }
+
+    async fn with_rooms(
+        client: &Client,
+        filter: Option<&SubjectFilter>,
+        rooms: impl Future<Output = Result<(Vec<Room>, bool)>>,
+    ) -> Result<Self> {
         let at = Instant::now();
-        let (status, rooms, consumers) =
-            futures::join!(client.status(None), rooms(client, filter), client.list_consumers(None, true));
+        let (status, rooms, consumers) = futures::join!(client.status(None), rooms, client.list_consumers(None, true));
         let (status, (rooms, has_more_rooms)) = (status.during("top")?, rooms?);
         let consumers = match consumers {
             Ok(found) => Some(found.consumers),

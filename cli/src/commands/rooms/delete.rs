@@ -11,6 +11,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, Wipe};
 
 use super::room::describe;
+use super::usage;
 use crate::args::Global;
 use crate::exit::{Exit, Failure, Happened, Result};
 use crate::output::{Output, bytes, count, thousands};
@@ -48,7 +49,7 @@ pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output)
 pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let step = format!("purge room {subject}");
-    let room = client.room(subject).await.during(&step)?;
+    let (room, admins) = usage::find(&client, subject).await.during(&step)?;
     let id = id_of(&room, &step)?;
     let (before, words) = match before {
         Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
@@ -71,7 +72,10 @@ pub async fn purge(subject: &Subject, before: Place, wait: bool, global: &Global
             (PurgeBefore::TimeMs(ms), format!("everything before {}", rfc3339(ms)))
         }
     };
-    confirm_loss(global, out, &format!("{words} in {subject} will be deleted for every reader"), subject.as_str())?;
+    let owners = admins
+        .map(|admins| format!("; the room belongs to {}, and the audit log records the purge", admins.join(", ")));
+    let consequence = format!("{words} in {subject} will be deleted for every reader{}", owners.unwrap_or_default());
+    confirm_loss(global, out, &consequence, subject.as_str())?;
     let purged = client.purge_room(id, before).await.during(step)?;
     out.either("room", || describe(&purged), || format!("{subject}\tfrom sequence {}", purged.floor))?;
     let done = format!("the purged part of room {subject} cannot be read");

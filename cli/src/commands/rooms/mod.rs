@@ -4,3 +4,4 @@ mod delete;
 pub mod member;
 pub mod own_rooms;
 pub mod room;
+pub mod usage;

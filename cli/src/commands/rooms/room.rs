@@ -6,10 +6,10 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole};
+use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole, RoomUsage};
 
 use super::own_rooms::is_own;
-use super::{delete, member};
+use super::{delete, member, usage};
 use crate::args::{Global, RetainArgs, RoomCommand};
 use crate::exit::{Failure, Result};
 use crate::output::{Column, FIELDS, Output, bytes, count, thousands};
@@ -77,6 +77,7 @@ async fn create(
         failure
     })?;
     out.either("room", || describe(&made.room), || subject.to_string())?;
+    warn_of_lost_jobs(&made.room, out);
     if policy.encrypt && !forward_secret && !made.room.keyrings {
         out.hint(format!(
             "note: the room is forward-secret, because not every node supports keyrings yet, so each reader needs a \
@@ -142,6 +143,9 @@ async fn update(
     let room = done.room.unwrap_or_default();
     let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
     out.either("room", || describe(&room), || format!("{subject}\t{kept}"))?;
+    if retain != RetainArgs::default() {
+        warn_of_lost_jobs(&room, out);
+    }
     match keyrings {
         Some(true) => out.hint(
             "new messages use keyrings, so a member's identity file is enough to read them; earlier messages still \
@@ -159,6 +163,19 @@ async fn update(
         done.sequence
     ));
     Ok(())
+}
+
+/// Warns if a work queue has a limit that looks like a bound on the queue, but deletes its jobs.
+fn warn_of_lost_jobs(room: &Room, out: Output) {
+    let retention = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
+    if room.until_acked && (retention.max_bytes > 0 || retention.max_messages > 0) {
+        out.hint(format!(
+            "warning: at its limit, this work queue deletes its oldest jobs even if they are unfinished. To make \
+             publishers wait instead, run `unibusctl room update {0} --retain-bytes none --retain-messages none`, and \
+             have a cluster admin run `unibusctl policy quota {0} --room-bytes SIZE`",
+            room.subject
+        ));
+    }
 }
 
 async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Result<()> {
@@ -267,50 +284,79 @@ pub async fn page(
 }
 
 async fn list(client: &Client, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
+    if all && let Some((rooms, has_more)) = usage::list(client, filter, limit as usize).await.during("list rooms")? {
+        return list_all(&rooms, has_more, out);
+    }
     let RoomPage { rooms, token, left_out } = page(client, filter, String::new(), limit, all).await?;
     if out.json {
         let list: Vec<_> = rooms.iter().map(describe).collect();
         return out.object("room_list", json!({ "rooms": list, "more": !token.is_empty(), "left_out": left_out }));
     }
-    let rows: Vec<_> = rooms
-        .iter()
-        .map(|room| {
-            vec![
-                room.subject.clone(),
-                role_name(room.own_role()).into(),
-                room.head.to_string(),
-                room.members.to_string(),
-                bytes(room.size_bytes),
-                format!("s{}", room.shard),
-                policy_words(room),
-            ]
-        })
-        .collect();
-    out.table(&HEAD, &rows)?;
+    out.table(&HEAD, &rooms.iter().map(cells).collect::<Vec<_>>())?;
     if left_out > 0 {
         out.hint(format!(
             "not shown: {} created by `unibusctl check` or `unibusctl bench`; use --all to include such test rooms",
             count(left_out as u64, "room")
         ));
     }
-    match (rooms.is_empty(), token.is_empty()) {
-        (true, _) => out.talk("no rooms that you may read\nnext: unibusctl room create SUBJECT"),
-        (false, false) => {
-            out.talk(format!("showing only {}; raise --limit to see more", thousands(rooms.len() as u64)))
-        }
-        (false, true) => {}
-    }
+    end_list(rooms.len(), !token.is_empty(), out);
     Ok(())
 }
 
+/// Prints the rooms of all users for an admin of the cluster.
+fn list_all(rooms: &[RoomUsage], has_more: bool, out: Output) -> Result<()> {
+    let found = rooms.iter().filter_map(|usage| Some((usage.room.as_ref()?, usage)));
+    if out.json {
+        let list = found.map(|(room, usage)| {
+            let mut value = describe(room);
+            value["admins"] = json!(usage.admins);
+            value["creator"] = json!(Some(&usage.creator).filter(|creator| !creator.is_empty()));
+            value
+        });
+        return out.object("room_list", json!({ "rooms": list.collect::<Vec<_>>(), "more": has_more, "left_out": 0 }));
+    }
+    let rows: Vec<_> = found.map(|(room, usage)| [cells(room), vec![usage.admins.join(",")]].concat()).collect();
+    out.table(&[&HEAD[..], &[("admins", 1)]].concat(), &rows)?;
+    end_list(rows.len(), has_more, out);
+    Ok(())
+}
+
+fn cells(room: &Room) -> Vec<String> {
+    vec![
+        room.subject.clone(),
+        role_name(room.own_role()).into(),
+        room.head.to_string(),
+        room.members.to_string(),
+        bytes(room.size_bytes),
+        format!("s{}", room.shard),
+        policy_words(room),
+    ]
+}
+
+fn end_list(shown: usize, has_more: bool, out: Output) {
+    if shown == 0 {
+        out.talk("no rooms that you may read\nnext: unibusctl room create SUBJECT");
+    } else if has_more {
+        out.talk(format!("showing only {}; raise --limit to see more", thousands(shown as u64)));
+    }
+}
+
 async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
-    let room = client.room(subject).await.during(format!("room {subject}"))?;
+    let found = futures::try_join!(usage::find(client, subject), client.quotas());
+    let ((room, admins), quotas) = found.during(format!("room {subject}"))?;
+    let quota = quotas.of_room(subject.as_str());
+    let is_full = quotas.limit(subject.as_str(), room.policy).is_some_and(|limit| room.size_bytes > limit);
     let letter_readers = letter_readers(client, subject, &room, out).await?;
     if out.json {
         let reader =
             |(user, device): &(Handle, DeviceId)| json!({ "user": user.as_str(), "device": device.to_string() });
         let mut value = describe(&room);
         value["letter_readers"] = letter_readers.map(|readers| readers.iter().map(reader).collect::<Vec<_>>()).into();
+        value["quota"] =
+            quota.map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes, "full": is_full })).into();
+        if let Some(admins) = admins {
+            value["admins"] = admins.into();
+        }
         return out.object("room", value);
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
@@ -329,6 +375,9 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
         row("leader", if room.leader == 0 { "none".into() } else { format!("node {}", room.leader) }),
         row("created", rfc3339(room.created_ms)),
     ];
+    let state = if is_full { "; the room is full, and publishers wait" } else { "" };
+    rows.extend(quota.map(|it| row("quota", format!("{}, set for {}{state}", bytes(it.size_bytes), it.filter))));
+    rows.extend(admins.map(|admins| row("admins", admins.join(", "))));
     rows.extend(kind_of_keys(&room).map(|kind| row("keys", kind.into())));
     for (user, device) in letter_readers.unwrap_or_default() {
         rows.push(row("letters to", format!("device {device} of {user}, which uses a client without keyrings")));

@@ -126,7 +126,7 @@ var advice = map[Code]struct {
 	RateLimited:      {Safe, wait},
 	QuotaExceeded:    {Never, "remove what is no longer needed, or ask an admin to raise the limit"},
 	Overloaded:       {Safe, wait},
-	DiskFull:         {Safe, "free space on the nodes' disks, then retry"},
+	DiskFull:         {Safe, "free space in the room or on the disks that the error names, then retry"},
 	NotLeader:        {Safe, checkNodes},
 	NoLeader:         {Safe, checkNodes},
 	Draining:         {Safe, wait},

@@ -2,7 +2,9 @@
 //! must be known to fit before its first part is sent.
 
 use unibus_proto::limits::FILE_PART_BYTES;
-use unibus_proto::v1::RoomPolicy;
+use unibus_proto::v1::{Room, RoomPolicy};
+
+use crate::{Error, ErrorCode};
 
 /// Upper bound of the bytes that an entry takes beside its content: the sender, numbers, and a part's tag.
 const ENTRY_BYTES: u64 = 192;
@@ -17,10 +19,38 @@ pub(super) fn fits(policy: RoomPolicy, name: &str, size: u64) -> bool {
         return true;
     }
     let limits = policy.retention.unwrap_or_default();
+    let (entries, bytes) = stored_size(policy, name, size);
+    !(1..entries).contains(&limits.max_messages) && !(1..bytes).contains(&limits.max_bytes)
+}
+
+/// Refuses a file for which a room has no space below its quota of `limit` bytes. The parts of an unfinished upload would
+/// keep the room full.
+pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64) -> Result<(), Error> {
+    let (_, bytes) = stored_size(room.policy.unwrap_or_default(), name, size);
+    let Some(limit) = limit.filter(|limit| room.size_bytes.saturating_add(bytes) > *limit) else { return Ok(()) };
+    let Room { subject, size_bytes, .. } = room;
+    let (code, problem) = match bytes > limit {
+        true => (ErrorCode::QuotaExceeded, format!("has a quota of {limit} bytes;")),
+        false => (
+            ErrorCode::DiskFull,
+            format!(
+                "has no space left in its quota for it, with {size_bytes} of {limit} bytes used; purge the room, or"
+            ),
+        ),
+    };
+    let message = format!(
+        "store the file {name:?}: found at least {size} bytes, but room {subject} {problem} ask an admin of the cluster \
+         for a larger quota"
+    );
+    Err(Error::new(code, message))
+}
+
+/// The entries of a file with its message, and an upper bound of their bytes.
+fn stored_size(policy: RoomPolicy, name: &str, size: u64) -> (u64, u64) {
     let entries = size.div_ceil(FILE_PART_BYTES as u64).max(1) + 1;
     let protection = if policy.encrypt || policy.sign { PROTECTION_BYTES } else { 0 };
     let bytes = size.saturating_add(entries * ENTRY_BYTES + DESCRIPTION_BYTES + name.len() as u64 + protection);
-    !(1..entries).contains(&limits.max_messages) && !(1..bytes).contains(&limits.max_bytes)
+    (entries, bytes)
 }
 
 /// Describes the limits of a room, as in `1048576 bytes`.

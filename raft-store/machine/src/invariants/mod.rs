@@ -28,6 +28,7 @@ use crate::key::{self, Key, ordinal};
 use crate::meta::grant;
 use crate::meta::invitation;
 use crate::meta::node;
+use crate::meta::quota;
 use crate::meta::user;
 use crate::publish::producer;
 use crate::publish::{answers, ids};
@@ -50,6 +51,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     access_is_sound(rows)?;
     audit_is_a_chain(machine)?;
     invitation::check(rows)?;
+    quota::check(rows)?;
     each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
         Key::Room(id) => room_is_sound(rows, id, &room),
         _ => Ok(()),

@@ -6,10 +6,11 @@ use unibus_proto::audit::hash;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 use unibus_proto::log::{
     GrantChange, InvitationPut, InvitationWithdraw, NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, PolicySet,
-    UserAdd, UserChange, UserRekey,
+    QuotaSet, RoomReclaim, UserAdd, UserChange, UserRekey,
 };
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
+use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{Acceptance, AuditEntry, Invitation, KeyChange, RoomInvitation, UserRole, UserStatus};
 
 use crate::key::Key;
@@ -89,6 +90,14 @@ audited!(PolicySet, |it| "policy.plaintext", {
         (true, exceptions) => format!("forbid except {}", exceptions.join(" ")),
     }
 });
+audited!(QuotaSet, |it| "policy.quota", {
+    let limit = |limit: u64| if limit == 0 { "none".into() } else { limit.to_string() };
+    match it.change.as_ref().and_then(|change| change.quota.as_ref()) {
+        Some(Quota::Room(quota)) => format!("{} room-bytes {}", quota.filter, limit(quota.size_bytes)),
+        Some(Quota::RoomsPerUser(rooms)) => format!("rooms-per-user {}", limit(*rooms)),
+        None => String::new(),
+    }
+});
 audited!(InvitationPut, |it| "user.invite", {
     let invitation: Invitation =
         it.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
@@ -102,6 +111,12 @@ audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
 pub(crate) fn acceptance<'a>(acceptance: &'a Acceptance, inviter: &str, origin: &'a str) -> AuditLine<'a> {
     let object = format!("{} key {} invited by {inviter}", acceptance.user, fingerprint(&acceptance.user_key));
     AuditLine { request_id: &[], verb: "user.join", object, actor: &acceptance.user, origin }
+}
+
+/// The audit entry of a purge by an admin of the cluster.
+pub(crate) fn purge<'a>(reclaim: &'a RoomReclaim, subject: &str) -> AuditLine<'a> {
+    let object = format!("{subject} before sequence {}", reclaim.before_sequence);
+    AuditLine { request_id: &[], verb: "room.purge", object, actor: &reclaim.actor, origin: &reclaim.origin }
 }
 
 /// The audit entry of a recovery, which is started on a node and not over the API.

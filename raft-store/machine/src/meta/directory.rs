@@ -10,7 +10,8 @@ use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
 use crate::event::Event;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::{policy, user};
+use crate::meta::cluster::QUOTAS_LEVEL;
+use crate::meta::{policy, quota, user};
 use crate::room::access::{AccessTarget, Standing, decide};
 use crate::room::roster::{Creation, verify_create};
 use crate::rows::{self, Rows};
@@ -33,7 +34,12 @@ pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> 
     check_creator(step, &creation, &actor)?;
     check_free(step, &creation)?;
     policy::check(&cluster, &creation)?;
-    insert(step, creation, reserve.shard, event, actor);
+    let mut creator = String::new();
+    if cluster.feature_level >= QUOTAS_LEVEL {
+        creator = creation.creator.to_string();
+        quota::charge_room(step.rows, &creator)?;
+    }
+    insert(step, creation, creator, reserve.shard, event, actor);
     Ok(answer(room, true, reserve.shard))
 }
 
@@ -90,7 +96,14 @@ fn check_free<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Re
     })
 }
 
-fn insert<R: Rows>(step: &mut Step<'_, R>, creation: Creation, shard: u32, event: Signed, actor: ActorProof) {
+fn insert<R: Rows>(
+    step: &mut Step<'_, R>,
+    creation: Creation,
+    creator: String,
+    shard: u32,
+    event: Signed,
+    actor: ActorProof,
+) {
     let Creation { room, subject, hash, .. } = creation;
     let row = DirectoryRow {
         subject: subject.to_string(),
@@ -99,6 +112,7 @@ fn insert<R: Rows>(step: &mut Step<'_, R>, creation: Creation, shard: u32, event
         event: Some(event),
         actor: Some(actor),
         event_hash: hash.to_vec().into(),
+        creator,
     };
     rows::put(step.rows, &Key::Directory(room), &row);
     rows::put(step.rows, &Key::Subject(subject.as_str()), &SubjectRow { room_id: room.to_bytes() });
@@ -126,6 +140,7 @@ pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
     rows::delete(step.rows, &Key::Directory(room));
     rows::delete(step.rows, &Key::Subject(&row.subject));
     rows::delete(step.rows, &Key::PendingRoom(room));
+    quota::release_room(step.rows, &row.creator);
     step.group.rooms -= 1;
 }
 

@@ -8,5 +8,6 @@ pub(crate) mod grant;
 pub(crate) mod invitation;
 pub(crate) mod node;
 pub(crate) mod policy;
+pub(crate) mod quota;
 pub(crate) mod recovery;
 pub(crate) mod user;

@@ -120,6 +120,11 @@ impl Id<'_> {
         self.hashes().find_map(|hash| rows::get(rows, &Key::MessageId(self.room, hash)))
     }
 
+    /// Returns whether the room has stored the message with this id.
+    pub(super) fn is_stored<R: Rows>(&self, rows: &R) -> bool {
+        self.find(rows).is_some_and(|row| row.batch.is_none_or(|batch| self.sent.batch_index < batch.stored))
+    }
+
     /// Compares the content with that of the id's first use. `crc` is that of a plaintext message.
     pub(crate) fn compare(&self, first: &MessageIdRow, crc: Option<u32>) -> ContentMatch {
         if first.batch.as_ref().map_or(0, |batch| batch.size) != self.sent.batch_size {

@@ -26,7 +26,7 @@ use unibus_proto::limits::{
 };
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{GroupRow, RoomRow};
+use unibus_proto::row::{GroupRow, ProducerRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
 
@@ -309,6 +309,20 @@ impl<'a> Publishing<'a> {
 }
 
 impl<R: Rows> Machine<R> {
+    /// Tells for each message of a group whether it repeats a decided number or a known id, and so would not be stored
+    /// (shard).
+    pub fn repeats(&self, group: &PublishGroup) -> Vec<bool> {
+        let Ok(ids) = Ids::of(group) else { return vec![false; group.messages.len()] };
+        let producer: Option<ProducerRow> = rows::get(&self.rows, &Key::Producer(ids.room, ids.producer));
+        let last_number = producer.map_or(0, |producer| producer.last_number);
+        let is_repeat = |(message, number): (&OutgoingMessage, u64)| {
+            let id =
+                message.id.as_deref().map(|sent| Id { room: ids.room, user: &group.user, kind: Kind::Message, sent });
+            number <= last_number || id.is_some_and(|id| id.is_stored(&self.rows))
+        };
+        group.messages.iter().zip(group.first_number..).map(is_repeat).collect()
+    }
+
     /// The refusal of each message that a device sends to an ephemeral room, if its size or its seal is wrong (shard).
     pub fn refusals(&self, room: RoomId, device: DeviceId, messages: &[OutgoingMessage]) -> Vec<Option<Reject>> {
         let Some(row) = self.room(room) else { return vec![Some(room_not_found(room)); messages.len()] };

@@ -11,15 +11,15 @@ use std::time::Duration;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
-use unibus_proto::log::{RoomForget, RoomPurge};
-use unibus_proto::row::RoomRow;
+use unibus_proto::log::{RoomForget, RoomPurge, RoomReclaim};
+use unibus_proto::row::{DirectoryRow, RoomRow};
 use unibus_proto::v1::Reject;
 
 use crate::consumer;
 use crate::event::Event;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
-use crate::meta::directory;
+use crate::meta::{audit, directory, user};
 use crate::mutants;
 use crate::room;
 use crate::room::access;
@@ -52,7 +52,8 @@ pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut Room
     }
     room.closed_ms = step.now().max(1);
     room.purged_below = room.next_sequence;
-    step.rows.put(Key::PendingRemoval(id).encode(), Default::default());
+    let orphaned = state::orphans::of_room(step, id, &room.subject).unwrap_or_default();
+    rows::put(step.rows, &Key::PendingRemoval(id), &orphaned);
     step.events.push(Event::RoomClosed { room: id });
 }
 
@@ -110,13 +111,32 @@ pub(crate) fn forget_in_directory<R: Rows>(
 /// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
 pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
-    let mut row = managed(step.rows, id, &purge.user)?;
-    let before = purge.before_sequence.min(row.next_sequence);
+    let row = managed(step.rows, id, &purge.user)?;
+    Ok(purge_before(step, id, row, purge.before_sequence))
+}
+
+/// Purges a room for an admin of the cluster. Meta checks the admin and writes the audit entry first, so that no such
+/// purge lacks one; only then is the command proposed to the room's shard.
+pub(crate) fn reclaim<R: Rows>(step: &mut Step<'_, R>, reclaim: &RoomReclaim) -> Result<CommandReply, Reject> {
+    let id = RoomId::from_bytes(&reclaim.room_id).map_err(invalid)?;
+    if step.id.is_meta() {
+        user::check_actor(step.rows, &reclaim.actor)?;
+        let entry: DirectoryRow = rows::get(step.rows, &Key::Directory(id)).ok_or_else(|| room_not_found(id))?;
+        audit::record(step, audit::purge(reclaim, &entry.subject), &done());
+        return Ok(done());
+    }
+    let row: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    require(!is_closed(&row), || room_closed(&row))?;
+    Ok(purge_before(step, id, row, reclaim.before_sequence))
+}
+
+fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, sequence: u64) -> CommandReply {
+    let before = sequence.min(row.next_sequence);
     if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
         row.purged_below = before;
         room::put(step, id, row);
     }
-    Ok(done())
+    done()
 }
 
 /// The row of a room that is not removed, and that the user may manage.

@@ -3,16 +3,17 @@
 use std::fmt;
 use std::str::FromStr;
 
-use unibus_client::{Client, ConsumerUpdate, RoomSettings, Start};
+use unibus_client::{Client, ConsumerUpdate, ErrorCode, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Right;
+use unibus_proto::v1::{QuotaChange, Right};
 
 use super::file::GrantedRight;
 use super::plan::Change;
 use crate::commands::rooms::member;
 use crate::commands::state::state_of;
 use crate::exit::{Failure, Result};
+use crate::output::{bytes, count};
 use crate::session::During;
 
 /// Makes a change.
@@ -32,9 +33,19 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::Withdraw { from, filter, rights } => {
             client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
         }
+        Change::RoomQuota { filter, size } => client.set_quota(QuotaChange::room(&of(filter)?, *size)).await,
+        Change::UserQuota { rooms } => client.set_quota(QuotaChange::rooms_per_user(*rooms)).await,
         Change::PutFilter { filter, name, consumer, is_new } => {
             let update = ConsumerUpdate::default().settings(consumer.settings());
             let update = update.key(&consumer.key).earliest(consumer.from_earliest);
+            let update = match consumer.rate {
+                Some(rate) => match client.check_consumer_rate(&of(name)?, rate).await {
+                    // An older cluster has no rate to lift.
+                    Err(error) if error.code == ErrorCode::VersionSkew && rate.count == 0 => update,
+                    checked => checked.map(|()| update.rate(rate)).during(&step)?,
+                },
+                None => update,
+            };
             // Putting it again would bring the consumer back to rooms from which it was removed.
             match is_new {
                 true => client.put_filter_consumer(&of(filter)?, &of(name)?, update).await,
@@ -63,8 +74,21 @@ pub async fn make(client: &Client, change: &Change) -> Result<()> {
         Change::PutConsumer { subject, name, consumer, .. } => {
             let subject: Subject = of(subject)?;
             let start = consumer.from_earliest.then_some(Start::Earliest);
-            let (name, settings) = (of(name)?, consumer.settings());
-            client.change_ordered_consumer(&subject, &name, &consumer.key, settings, start, false).await.map(drop)
+            let name = of(name)?;
+            if let Some(rate) = consumer.rate.filter(|rate| rate.count > 0) {
+                client.check_consumer_rate(&name, rate).await.during(&step)?;
+            }
+            let put = client.change_ordered_consumer(&subject, &name, &consumer.key, consumer.settings(), start, false);
+            let (present, _) = put.await.during(&step)?;
+            let Some(rate) = consumer.rate.filter(|rate| *rate != present.rate.unwrap_or_default()) else {
+                return Ok(());
+            };
+            return client
+                .set_consumer_rate(&subject, &name, rate)
+                .await
+                .map(drop)
+                .during(step)
+                .map_err(Failure::partly);
         }
         Change::RemoveConsumer { subject, name } => {
             client.remove_consumer(&of::<Subject>(subject)?, &of(name)?).await.map(drop)
@@ -100,6 +124,10 @@ impl fmt::Display for Change {
             Self::Revoke { user } => write!(f, "- access of user {user}"),
             Self::Grant { to, filter, rights } => write!(f, "+ grant to {to}: {} {filter}", list(rights)),
             Self::Withdraw { from, filter, rights } => write!(f, "- grant to {from}: {} {filter}", list(rights)),
+            Self::RoomQuota { filter, size: 0 } => write!(f, "- quota for {filter}"),
+            Self::RoomQuota { filter, size } => write!(f, "~ quota for {filter}: {} per room", bytes(*size)),
+            Self::UserQuota { rooms: 0 } => write!(f, "- quota for each user"),
+            Self::UserQuota { rooms } => write!(f, "~ quota for each user: {}", count(*rooms, "room")),
             Self::PutFilter { filter, name, is_new, .. } => {
                 write!(f, "{} consumer {name} over {filter}", if *is_new { '+' } else { '~' })
             }

@@ -31,6 +31,7 @@ pub fn org(org: &Org) -> Checked {
     for (principal, filters) in entries(&org.grants) {
         grants(principal, filters).map_err(|why| format!("grants.{principal:?}: {why}"))?;
     }
+    org.quotas.check().map_err(|why| format!("quotas.room_bytes: {why}"))?;
     for placed in filters::all(org) {
         over_filter(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
     }

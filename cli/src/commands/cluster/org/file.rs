@@ -8,6 +8,7 @@ use unibus_proto::input::text;
 use unibus_proto::v1::{self, ConsumerSettings, Right, RoomPolicy, RoomRetention, RoomRole, UserRole};
 use zeroize::Zeroizing;
 
+use super::quotas::Quotas;
 use super::schedules::Schedule;
 
 /// Rights by user or role, then by filter.
@@ -27,6 +28,9 @@ pub struct Org {
     /// Grants.
     #[serde(skip_serializing_if = "is_empty")]
     pub grants: Option<Grants>,
+    /// Quotas.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub quotas: Quotas,
     /// Consumers over filters of the user who runs the command, by filter, then by name.
     #[serde(skip_serializing_if = "is_empty")]
     pub consumers: Table<BTreeMap<String, Consumer>>,
@@ -149,6 +153,9 @@ pub struct Consumer {
     /// Pause before a failed message is delivered again, in milliseconds.
     #[serde(with = "age", skip_serializing_if = "is_zero")]
     pub retry: u64,
+    /// The limit on deliveries; a count of 0 lifts it.
+    #[serde(with = "rate", skip_serializing_if = "Option::is_none")]
+    pub rate: Option<v1::Rate>,
 }
 
 /// The objects of a table, with their names.
@@ -220,8 +227,23 @@ mod age_limit {
     }
 }
 
+/// Rates as `10/s` or `none`.
+mod rate {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+    use unibus_proto::v1::Rate;
+
+    pub fn serialize<S: Serializer>(rate: &Option<Rate>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&rate.unwrap_or_default())
+    }
+
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<Rate>, D::Error> {
+        crate::parse::delivery_rate(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
+    }
+}
+
 /// Limits on the size as `64MiB`, `1000000B` or `none`.
-mod size_limit {
+pub mod size_limit {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -236,8 +258,8 @@ mod size_limit {
     }
 }
 
-/// Reads a limit on the number of messages: a number, or `none` like the other limits.
-fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+/// Reads a limit on a count: a number, or `none` like the other limits.
+pub fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let found = toml::Value::deserialize(deserializer)?;
     match &found {
         toml::Value::Integer(count @ 0..) => Ok(Some(count.cast_unsigned())),
@@ -361,6 +383,7 @@ impl Consumer {
             deliveries_max: if self.deliveries_max == known.deliveries_max { 0 } else { self.deliveries_max },
             unacked_max: if self.unacked_max == known.unacked_max { 0 } else { self.unacked_max },
             retry: if self.retry == known.retry { 0 } else { self.retry },
+            rate: self.rate.filter(|rate| *rate != known.rate.unwrap_or_default()),
             ..Self::default()
         };
         (changes != Self::default()).then_some(changes)
@@ -372,23 +395,32 @@ impl Consumer {
         self.deliveries_max = if changes.deliveries_max == 0 { self.deliveries_max } else { changes.deliveries_max };
         self.unacked_max = if changes.unacked_max == 0 { self.unacked_max } else { changes.unacked_max };
         self.retry = if changes.retry == 0 { self.retry } else { changes.retry };
+        self.rate = changes.rate.or(self.rate);
     }
 
-    fn of(settings: Option<ConsumerSettings>, key: &str, from_earliest: bool) -> Self {
+    fn of(settings: Option<ConsumerSettings>, rate: Option<v1::Rate>, key: &str, from_earliest: bool) -> Self {
         let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings.unwrap_or_default();
-        Self { from_earliest, key: key.into(), ack_wait: ack_wait_ms, deliveries_max, unacked_max, retry: retry_ms }
+        Self {
+            from_earliest,
+            key: key.into(),
+            ack_wait: ack_wait_ms,
+            deliveries_max,
+            unacked_max,
+            retry: retry_ms,
+            rate: Some(rate.unwrap_or_default()),
+        }
     }
 }
 
 impl From<&v1::Consumer> for Consumer {
     fn from(consumer: &v1::Consumer) -> Self {
-        Self::of(consumer.settings, &consumer.key_header, false)
+        Self::of(consumer.settings, consumer.rate, &consumer.key_header, false)
     }
 }
 
 impl From<&v1::FilterConsumer> for Consumer {
     fn from(consumer: &v1::FilterConsumer) -> Self {
-        Self::of(consumer.settings, &consumer.key_header, consumer.from_earliest)
+        Self::of(consumer.settings, consumer.rate, &consumer.key_header, consumer.from_earliest)
     }
 }
 

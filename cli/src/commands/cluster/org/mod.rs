@@ -1,4 +1,4 @@
-//! `export` and `apply`: users, grants, rooms, members, schedules and consumers as a file.
+//! `export` and `apply`: users, grants, quotas, rooms, members, schedules and consumers as a file.
 
 mod apply;
 mod check;
@@ -6,6 +6,7 @@ mod file;
 mod filters;
 mod plan;
 mod plan_id;
+mod quotas;
 mod read;
 mod rehearsal;
 mod schedules;

@@ -21,6 +21,8 @@ pub enum Change {
     Revoke { user: String },
     Grant { to: String, filter: String, rights: Vec<GrantedRight> },
     Withdraw { from: String, filter: String, rights: Vec<GrantedRight> },
+    RoomQuota { filter: String, size: u64 },
+    UserQuota { rooms: u64 },
     PutFilter { filter: String, name: String, consumer: Consumer, is_new: bool },
     RemoveFilter { filter: String, name: String },
     CreateRoom { subject: String, room: Room },
@@ -55,6 +57,7 @@ impl Plan {
         let mut plan = Differ { plan: Self::default(), removals: Vec::new(), removes, reinstates, me };
         plan.users(&present.users, &wanted.users);
         plan.grants(&present.grants, &wanted.grants);
+        plan.plan.changes.extend(wanted.quotas.changes_to(&present.quotas));
         // Filters come before rooms, whose tables may override the settings that a filter gives them.
         let mut present = present.clone();
         plan.filters(&mut present, wanted);

@@ -43,6 +43,7 @@ impl Origins {
         let created = |rooms: &str, name: &str| self.consumers.get(&(rooms.into(), name.into()));
         match change {
             Change::AddUser { .. } | Change::CreateRoom { .. } => String::new(),
+            Change::RoomQuota { .. } | Change::UserQuota { .. } => format!("{:?}", present.quotas),
             Change::SetRole { user, .. }
             | Change::Reinstate { user }
             | Change::Revoke { user }

@@ -44,7 +44,8 @@ pub async fn present(client: &Client, wanted: Option<&Org>, out: Output) -> Resu
         origins.add_filter(&found);
         consumers.entry(found.filter.clone()).or_default().insert(found.name.clone(), (&found).into());
     }
-    let mut org = Org { users: Some(users), grants: Some(grants), consumers: Some(consumers), rooms: None };
+    let quotas = client.quotas().await.during("read the quotas")?.into();
+    let mut org = Org { users: Some(users), grants: Some(grants), quotas, consumers: Some(consumers), rooms: None };
     // A new consumer with a key is refused if one of its rooms has a consumer of that name with another key.
     let new_with_key: Vec<_> = wanted
         .into_iter()

@@ -47,6 +47,8 @@ impl<'a> Rehearsal<'a> {
                 at_most("grants", count, GRANTS_PER_PRINCIPAL_MAX)?;
                 filters.entry(filter.clone()).or_default().extend(rights);
             }
+            Change::RoomQuota { filter, size } => self.state.quotas.rehearse(filter, *size)?,
+            Change::UserQuota { .. } => {}
             Change::PutFilter { filter, name, consumer, is_new } => {
                 let count = filters::all(&self.state).count() + usize::from(*is_new);
                 at_most("consumers over filters", count, FILTERS_PER_USER_MAX)?;

@@ -1,0 +1,148 @@
+//! Quotas for the size of rooms: a full room refuses new messages before they reach the log, and deletes nothing.
+//!
+//! The node that receives a publish decides by its own replicas. It acknowledges messages under a quota only once it has
+//! applied them itself, so a node that has fallen behind cannot keep filling a room that it takes for empty.
+
+use std::future::Future;
+use std::time::Duration;
+
+use prost::Message;
+use unibus_machine::QUOTAS_LEVEL;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::GroupId;
+use unibus_proto::limits::PROPOSE_PATIENCE;
+use unibus_proto::log::{PublishGroup, QuotaSet, proposal::Command};
+use unibus_proto::row::RoomRow;
+use unibus_proto::v1::publish_outcome::Outcome as Became;
+use unibus_proto::v1::{GetQuotasResponse, PublishOutcome, Quotas, Reject, SetQuotaRequest, SetQuotaResponse};
+use unibus_raft_store::env::Env;
+
+use super::access::Access;
+use crate::service::{Caller, Failure, Outcome, Service, check};
+use crate::shard::batcher::Published;
+use crate::spans::Spans;
+
+/// Pause of a publisher whose room is full: the interval of the ticks that delete finished jobs.
+const FULL_RETRY: Duration = Duration::from_secs(1);
+/// Approximate bytes that a stored message takes beside its content and its sender's handle: ids, numbers and a time.
+const ENTRY_BYTES: usize = 44;
+
+/// The quotas as of an applied index of meta, which spares each publish the lookup of their row.
+#[derive(Default)]
+pub(in crate::service) struct KnownQuotas {
+    index: Option<u64>,
+    quotas: Quotas,
+}
+
+impl<E: Env> Service<E> {
+    /// Returns the quotas.
+    pub async fn get_quotas(&self) -> Outcome<GetQuotasResponse> {
+        self.shards().barrier(GroupId::META).await?;
+        Ok(GetQuotasResponse { quotas: Some(self.shards().meta().view(|machine| machine.quotas())) })
+    }
+
+    /// Sets or removes one quota.
+    pub async fn change_quota(&self, caller: &Caller, request: SetQuotaRequest) -> Outcome<SetQuotaResponse> {
+        const STEP: &str = "change a quota";
+        self.check_admin(caller, STEP).await?;
+        let SetQuotaRequest { request_id, change } = request;
+        check::request_id(&request_id)?;
+        self.enable_level(STEP, QUOTAS_LEVEL).await?;
+        let set = QuotaSet { request_id, change, actor: caller.actor(), origin: self.origin(caller) };
+        self.shards().propose_and_see(GroupId::META, Command::QuotaSet(set)).await?;
+        Ok(SetQuotaResponse {})
+    }
+
+    /// The size in bytes above which a room refuses messages.
+    pub(super) fn size_limit(&self, room: &RoomRow) -> Option<u64> {
+        let meta = self.shards().meta();
+        let index = Some(meta.applied_index());
+        let mut known = self.inner.space_quotas.lock();
+        if known.index != index {
+            *known = KnownQuotas { index, quotas: meta.view(|machine| machine.quotas()) };
+        }
+        known.quotas.limit(&room.subject, room.policy)
+    }
+
+    /// Queues the first messages of a group, as far as the room has space for them. The others keep their numbers, and
+    /// their publisher sends them again. Only the returned future waits, so other rooms of the same stream do not.
+    pub(super) fn publish_within(
+        &self,
+        limit: u64,
+        access: Access,
+        mut group: PublishGroup,
+        spans: &Spans,
+    ) -> Outcome<impl Future<Output = Outcome<Published>> + Send + 'static + use<E>> {
+        let Access { shard, row, .. } = access;
+        let replica = self.shards().group(shard)?;
+        let mut taken = count_fitting(&group, &[], row.size_bytes, limit);
+        if taken < group.messages.len() {
+            taken = count_fitting(&group, &replica.view(|machine| machine.repeats(&group)), row.size_bytes, limit);
+        }
+        let left = group.messages.drain(taken..).count();
+        let waiter = replica.await_commits();
+        let queued = (taken > 0).then(|| self.shards().publish(shard, group, spans)).transpose()?;
+
+        let shards = self.shards().clone();
+        Ok(async move {
+            let _waiter = waiter;
+            let Some(queued) = queued else {
+                // A replica that is stuck would refuse for ever. This code sends the publisher to another node.
+                shards.barrier(shard).await.map_err(|failure| Failure { code: ErrorCode::NoLeader, ..failure })?;
+                return Err(full(&row, limit));
+            };
+            let mut published = queued.await?;
+            shards.wait_applied(shard, published.index, PROPOSE_PATIENCE).await?;
+            answer_rest(&mut published.outcomes, left as u32, &row.subject);
+            Ok(published)
+        })
+    }
+}
+
+/// The number of messages up to the one that takes a room of `size` bytes above `limit`. Repeats take no space.
+fn count_fitting(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u64) -> usize {
+    for (at, message) in group.messages.iter().enumerate() {
+        if repeats.get(at) == Some(&true) {
+            continue;
+        }
+        if size > limit {
+            return at;
+        }
+        size += (message.encoded_len() + group.user.len() + ENTRY_BYTES) as u64;
+    }
+    group.messages.len()
+}
+
+/// Adds the outcome of the last `count` messages of a request, which were not proposed.
+fn answer_rest(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
+    let Some(last) = outcomes.last_mut().filter(|_| count > 0) else { return };
+    let names_position =
+        |reject: &Reject| matches!(reject.error_code(), ErrorCode::OutOfOrder | ErrorCode::UnknownProducer);
+    if matches!(&last.outcome, Some(Became::Reject(reject)) if names_position(reject)) {
+        last.count += count;
+        return;
+    }
+    let expected = last.first_number.saturating_add(last.count.into());
+    let message = format!(
+        "message number {expected} was not stored, because room {subject} is full; resend from number {expected}"
+    );
+    let reject = Reject { expected, ..Reject::new(ErrorCode::OutOfOrder, message) };
+    outcomes.push(PublishOutcome { first_number: expected, count, outcome: Some(Became::Reject(reject)) });
+}
+
+/// The refusal of a full room. Clients of all versions wait and retry after `DISK_FULL`, but not after `QUOTA_EXCEEDED`.
+fn full(room: &RoomRow, limit: u64) -> Failure {
+    let RoomRow { subject, size_bytes, floor, .. } = room;
+    let remedy = match room.until_acked {
+        true => format!(
+            "a work queue frees space oldest first, so let all its consumers finish the jobs from sequence {floor} on, \
+             dead letters included"
+        ),
+        false => "purge the room or lower its retention".into(),
+    };
+    let message = format!(
+        "room {subject} has no space left in its quota: found {size_bytes} bytes, at most {limit} are allowed; {remedy}, \
+         or ask an admin of the cluster for a larger quota"
+    );
+    Failure::new(ErrorCode::DiskFull, message).after(FULL_RETRY)
+}

@@ -1,0 +1,129 @@
+//! Finds the rooms that take space, and purges them. Members own a room's content, and the operator owns its bytes: an
+//! admin of the cluster sees and may purge every room, but gets no other right in it.
+
+use prost::Message;
+use unibus_machine::QUOTAS_LEVEL;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{GroupId, Handle, RoomId};
+use unibus_proto::limits::PAGE_BYTES_MAX;
+use unibus_proto::log::{RoomPurge, RoomReclaim, proposal::Command};
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::purge_room_request::Before;
+use unibus_proto::v1::{
+    ListRoomUsageRequest, ListRoomUsageResponse, PurgeRoomRequest, PurgeRoomResponse, RoomRole, RoomUsage,
+};
+use unibus_raft_store::env::Env;
+
+use super::access::{Access, Wanted};
+use super::{LOOK, REMOVALS_LEVEL};
+use crate::service::{Caller, Failure, Outcome, Service, check};
+
+/// Number of members after which a page ends, because all of them are read to find the admins.
+const PAGE_MEMBERS_MAX: u32 = 20_000;
+
+impl<E: Env> Service<E> {
+    /// Lists a page of all rooms for an admin of the cluster.
+    pub async fn list_room_usage(
+        &self,
+        caller: &Caller,
+        request: ListRoomUsageRequest,
+    ) -> Outcome<ListRoomUsageResponse> {
+        self.check_admin(caller, "list all rooms").await?;
+        let (user, _) = caller.user()?;
+        let size = check::page_size("page_size", request.page_size)?;
+        let filter: SubjectFilter = if request.filter.is_empty() { ">" } else { &request.filter }.parse()?;
+        let after: Option<Subject> = check::page_token(&request.page_token)?;
+        self.shards().barriers(self.shards().ids()).await?;
+
+        let page = self.shards().meta().view(|machine| match filter.as_subject() {
+            Some(subject) => machine.room_of(&subject).map(|room| (subject, room)).into_iter().collect(),
+            None => machine.directory_page(after.as_ref(), LOOK),
+        });
+        let mut answer = ListRoomUsageResponse::default();
+        let mut bytes = 0;
+        let mut members = 0;
+        for (subject, room) in &page {
+            if let Some(usage) = filter.matches(subject).then(|| self.usage(user, *room)).flatten() {
+                if answer.rooms.len() == size || bytes >= PAGE_BYTES_MAX || members >= PAGE_MEMBERS_MAX {
+                    return Ok(answer);
+                }
+                bytes += usage.encoded_len();
+                members += usage.room.as_ref().map_or(0, |room| room.members);
+                answer.rooms.push(usage);
+            }
+            answer.next_page_token = subject.to_string();
+        }
+        if page.len() < LOOK {
+            answer.next_page_token.clear();
+        }
+        Ok(answer)
+    }
+
+    fn usage(&self, user: &Handle, room: RoomId) -> Option<RoomUsage> {
+        let creator = self.shards().meta().view(|machine| machine.directory(room))?.creator;
+        let access = self.any_room(user, &Wanted::Id(room))?;
+        let members = self.shards().group(access.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
+        let admins = members.iter().filter(|(_, member)| member.role() == RoomRole::Admin);
+        let admins = admins.map(|(admin, _)| admin.to_string()).collect();
+        Some(RoomUsage { room: Some(self.describe(&access)), admins, creator })
+    }
+
+    /// A room of the local replica, even if the user has no right in it.
+    fn any_room(&self, user: &Handle, wanted: &Wanted) -> Option<Access> {
+        let (room, shard) = self.locate(wanted)?;
+        let (row, may) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
+        Some(Access { room, shard, row, may })
+    }
+
+    /// Overrides the refusal of a linearizable lookup for lack of rights, if the caller is an admin of the cluster.
+    pub(super) async fn as_operator(&self, caller: &Caller, wanted: &Wanted, refusal: Failure) -> Outcome<Access> {
+        let lacks_right = matches!(refusal.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden);
+        if !lacks_right || self.check_admin(caller, "purge any room").await.is_err() {
+            return Err(refusal);
+        }
+        self.any_room(caller.user()?.0, wanted).ok_or(refusal)
+    }
+
+    /// Deletes the oldest entries of a room.
+    pub async fn purge_room(&self, caller: &Caller, request: PurgeRoomRequest) -> Outcome<PurgeRoomResponse> {
+        let (user, _) = caller.user()?;
+        let wanted = Wanted::of(request.room.as_ref())?;
+        let managed = self.visible_now(caller, &wanted).await.and_then(|access| self.check_purger(user, access));
+        let is_manager = managed.is_ok();
+        let access = match managed {
+            Ok(access) => access,
+            Err(refusal) => self.as_operator(caller, &wanted, refusal).await?,
+        };
+        let before_sequence = match request.before {
+            Some(Before::Sequence(sequence)) => sequence,
+            Some(Before::TimeMs(time_ms)) => self.first_at(&access, time_ms).await?,
+            None => return Err(Failure::invalid("before: not set, expected a sequence or a time")),
+        };
+
+        let room_id = access.room.to_bytes();
+        let command = if is_manager {
+            self.needs_level("purging rooms", REMOVALS_LEVEL).await?;
+            Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
+        } else {
+            self.enable_level("purging the rooms of other users", QUOTAS_LEVEL).await?;
+            let before_sequence = before_sequence.min(access.row.next_sequence);
+            let reclaim = RoomReclaim { room_id, before_sequence, actor: caller.actor(), origin: self.origin(caller) };
+            self.shards().propose(GroupId::META, Command::RoomReclaim(reclaim.clone())).await?;
+            Command::RoomReclaim(reclaim)
+        };
+        self.shards().propose_and_see(access.shard, command).await?;
+        let after = self.any_room(user, &Wanted::Id(access.room)).filter(|after| !is_manager || after.may.any());
+        Ok(PurgeRoomResponse { room: after.map(|after| self.describe(&after)) })
+    }
+
+    fn check_purger(&self, user: &Handle, access: Access) -> Outcome<Access> {
+        if !access.may.manage {
+            let subject = access.row.subject;
+            return Err(Failure::forbidden(format!(
+                "purge {subject}: {user} is not an admin of the room; ask one of its admins"
+            )));
+        }
+        self.check_member_key(user, &access)?;
+        Ok(access)
+    }
+}

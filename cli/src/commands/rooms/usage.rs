@@ -1,0 +1,41 @@
+//! The rooms of all users, which the admins of the cluster see.
+
+use unibus_client::{Client, Error};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::PAGE_MAX;
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::{Room, RoomUsage};
+
+/// At most `limit` of all rooms, and whether more may follow. `None`: the caller is no admin, or the node is too old.
+pub async fn list(
+    client: &Client,
+    filter: Option<&SubjectFilter>,
+    limit: usize,
+) -> Result<Option<(Vec<RoomUsage>, bool)>, Error> {
+    let mut rooms = Vec::new();
+    let mut token = String::new();
+    while rooms.len() < limit {
+        let wanted = (limit - rooms.len()).min(PAGE_MAX as usize) as u32;
+        let (page, next) = match client.room_usage_page(filter, wanted, &token).await {
+            Err(error) if matches!(error.code, ErrorCode::Forbidden | ErrorCode::VersionSkew) => return Ok(None),
+            page => page?,
+        };
+        rooms.extend(page);
+        if next.is_empty() {
+            return Ok(Some((rooms, false)));
+        }
+        token = next;
+    }
+    Ok(Some((rooms, true)))
+}
+
+/// Looks up a room. One that the caller sees only as an admin of the cluster comes with the handles of its admins.
+pub async fn find(client: &Client, subject: &Subject) -> Result<(Room, Option<Vec<String>>), Error> {
+    let not_found = match client.room(subject).await {
+        Err(error) if error.code == ErrorCode::RoomNotFound => error,
+        found => return Ok((found?, None)),
+    };
+    let filter = subject.as_str().parse().expect("a subject is a filter");
+    let usage = list(client, Some(&filter), 1).await?.and_then(|(mut rooms, _)| rooms.pop());
+    usage.and_then(|usage| Some((usage.room?, Some(usage.admins)))).ok_or(not_found)
+}

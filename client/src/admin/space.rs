@@ -1,0 +1,66 @@
+//! Quotas, and the list of all rooms with their sizes.
+
+use tonic::{Code, Response, Status};
+use unibus_machine::QUOTAS_LEVEL;
+use unibus_proto::limits::DECODE_BYTES_MAX;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1;
+use unibus_proto::v1::space_service_client::SpaceServiceClient;
+
+use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode};
+
+unary!(quota_set, SpaceServiceClient, set_quota, v1::SetQuotaRequest, v1::SetQuotaResponse);
+
+impl<P: Platform> Client<P> {
+    /// The cluster's quotas. A cluster with older nodes has none.
+    pub async fn quotas(&self) -> Result<v1::Quotas, Error> {
+        let attempt = |rpc: Rpc| -> CallFuture<Option<v1::GetQuotasResponse>> {
+            let request = rpc.request(v1::GetQuotasRequest {});
+            Box::pin(async move { if_known(SpaceServiceClient::new(rpc.channel).get_quotas(request).await) })
+        };
+        let answer = self.core.read(&self.core.target(Target::Any), attempt).await?;
+        Ok(answer.and_then(|answer| answer.quotas).unwrap_or_default())
+    }
+
+    /// Sets or removes one quota, which deletes nothing. Needs the cluster's admin role.
+    ///
+    /// Publishers to a full room wait for their time limit, and then fail with `DISK_FULL` and
+    /// [`Reason::RoomFull`](crate::Reason::RoomFull).
+    pub async fn set_quota(&self, change: v1::QuotaChange) -> Result<(), Error> {
+        self.check_level("change a quota", QUOTAS_LEVEL, "keep quotas").await?;
+        let request = v1::SetQuotaRequest { request_id: self.request_id(), change: Some(change) };
+        self.core.quota_set(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// A page of all rooms by subject, also those that the caller may not read, and the token of the next page. The token
+    /// is empty for the first page and after the last one. Needs the cluster's admin role.
+    pub async fn room_usage_page(
+        &self,
+        filter: Option<&SubjectFilter>,
+        page_size: u32,
+        page_token: &str,
+    ) -> Result<(Vec<v1::RoomUsage>, String), Error> {
+        let filter = filter.map(ToString::to_string).unwrap_or_default();
+        let request = v1::ListRoomUsageRequest { filter, page_size, page_token: page_token.into() };
+        let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListRoomUsageResponse>> {
+            let request = rpc.request(request.clone());
+            let mut client = SpaceServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
+            Box::pin(async move { if_known(client.list_room_usage(request).await) })
+        };
+        let page = self.core.read(&self.core.target(Target::Any), attempt).await?.ok_or_else(|| {
+            Error::new(ErrorCode::VersionSkew, "list all rooms: the node's version is too old for this; upgrade it")
+        })?;
+        Ok((page.rooms, page.next_page_token))
+    }
+}
+
+/// Turns the refusal of a node that lacks the service into `None`. That of the oldest nodes looks like a lost answer.
+fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
+    match answer {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        answer => Ok(answer?.map(Some)),
+    }
+}

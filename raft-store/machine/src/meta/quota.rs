@@ -1,0 +1,94 @@
+//! Quotas. The directory enforces the number of a user's rooms. The size of a room is enforced before a publish is
+//! proposed, because a refusal in `apply` comes after the message has filled the log.
+
+use std::collections::BTreeMap;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::ROOM_QUOTAS_MAX;
+use unibus_proto::log::QuotaSet;
+use unibus_proto::row::{DirectoryRow, RoomCountRow};
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::quota_change::Quota;
+use unibus_proto::v1::{Quotas, Reject};
+
+use crate::apply::Machine;
+use crate::fields::{at_most, invalid, parse, reject, require};
+use crate::invariants::{self, each_row, ensure};
+use crate::key::{Key, ordinal};
+use crate::meta::user;
+use crate::request::once;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+impl<R: Rows> Machine<R> {
+    /// The cluster's quotas (meta).
+    pub fn quotas(&self) -> Quotas {
+        load(&self.rows)
+    }
+}
+
+fn load<R: Rows>(rows: &R) -> Quotas {
+    rows::get(rows, &Key::Quotas).unwrap_or_default()
+}
+
+pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Result<CommandReply, Reject> {
+    once(step, set, |step| {
+        user::check_actor(step.rows, &set.actor)?;
+        let change = set.change.as_ref().filter(|change| change.quota.is_some());
+        let change = change.ok_or_else(|| invalid("quota: not set, expected `room` or `rooms_per_user`"))?;
+        if let Some(Quota::Room(quota)) = &change.quota {
+            parse::<SubjectFilter>(&quota.filter)?;
+        }
+
+        let mut quotas = load(step.rows);
+        quotas.change(change);
+        at_most(quotas.rooms.len(), ROOM_QUOTAS_MAX, "filters with a quota")?;
+        rows::put(step.rows, &Key::Quotas, &quotas);
+        Ok(done())
+    })
+}
+
+fn rooms_of<R: Rows>(rows: &R, creator: &str) -> u64 {
+    rows::get::<RoomCountRow>(rows, &Key::RoomCount(creator)).map_or(0, |row| row.count)
+}
+
+/// Counts a new room against the quota of its creator, or refuses it.
+pub(crate) fn charge_room<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Reject> {
+    let count = rooms_of(rows, creator);
+    let limit = load(rows).rooms_per_user;
+    let is_admin = user::find(rows, creator).is_some_and(|user| user::is_active_admin(&user));
+    require(limit == 0 || count < limit || is_admin, || {
+        let message = format!(
+            "{creator} has created {count} of the existing rooms, and the quota for each user is {limit}; remove rooms, \
+             or ask an admin of the cluster to raise the quota: `unibusctl policy quota --rooms-per-user ROOMS`"
+        );
+        reject(ErrorCode::QuotaExceeded, message)
+    })?;
+    rows::put(rows, &Key::RoomCount(creator), &RoomCountRow { count: count + 1 });
+    Ok(())
+}
+
+/// Stops counting a removed room.
+pub(crate) fn release_room<R: Rows>(rows: &mut R, creator: &str) {
+    match rooms_of(rows, creator) {
+        0 => {}
+        1 => rows::delete(rows, &Key::RoomCount(creator)),
+        count => rows::put(rows, &Key::RoomCount(creator), &RoomCountRow { count: count - 1 }),
+    }
+}
+
+/// Checks that the counts agree with the creators in the directory.
+pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
+    let mut created = BTreeMap::<String, u64>::new();
+    each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {
+        *created.entry(row.creator).or_default() += 1;
+        Ok(())
+    })?;
+    created.remove("");
+    each_row::<_, RoomCountRow>(rows, &[ordinal::ROOM_COUNT], |key, row| {
+        let Key::RoomCount(creator) = key else { return Ok(()) };
+        let found = created.remove(creator);
+        ensure(found == Some(row.count), || format!("{found:?} rooms, counted {}", row.count))
+    })?;
+    ensure(created.is_empty(), || format!("rooms that are not counted: {created:?}"))
+}
