@@ -36,6 +36,8 @@ mod policy;
 pub mod position;
 pub mod principal;
 pub mod progress;
+mod quota;
+mod rate;
 #[cfg(feature = "files")]
 pub mod restore;
 pub mod segment_id;

@@ -82,11 +82,10 @@ pub const LETTERS_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Entries of a consumer that are delivered and not acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
-/// Messages that may wait for a retry or for their key before a consumer delivers no new ones. Each may be a run of its
-/// own in the consumer's row, which every fetch and settlement rewrites. Adjacent messages that wait for one key are a
-/// single run, and count as one.
+/// Waiting messages that a consumer keeps in its own row, which every fetch and settlement rewrites. Further ones go to
+/// other rows; below feature level 13, they stop new deliveries.
 pub const WAITING_MAX: u32 = 1_024;
-/// Messages that may wait for their keys in such runs before a consumer delivers no new ones.
+/// Messages that may wait for a retry or for their key before a consumer delivers no new ones.
 pub const QUEUED_MAX: u32 = 1_000_000;
 /// Shortest time that a consumer may give its workers to acknowledge a message.
 pub const ACK_WAIT_MS_MIN: u64 = 1_000;
@@ -94,6 +93,12 @@ pub const ACK_WAIT_MS_MIN: u64 = 1_000;
 pub const ACK_WAIT_MS_MAX: u64 = 12 * 3_600_000;
 /// Longest delay before a failed message is delivered again.
 pub const RETRY_MS_MAX: u64 = 3_600_000;
+/// Longest delay that a handler may ask for before its job is retried.
+pub const DELAY_MS_MAX: u64 = 7 * 24 * 3_600_000;
+/// Deliveries per period that the rate of a consumer may allow.
+pub const RATE_COUNT_MAX: u32 = 1_000_000;
+/// Time for which workers and checks report that retention has deleted unfinished jobs.
+pub const MISSED_REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// Deliveries that a consumer may allow before a message becomes a dead letter.
 pub const DELIVERIES_MAX: u32 = 1_000;
 /// Dead letters of a consumer below feature level 9, and in one page of their list.
@@ -169,6 +174,8 @@ pub const INVITATION_ROOMS_MAX: usize = 64;
 pub const INVITATION_EVENTS_MAX: u64 = 10_000;
 /// Filters that the policy against plaintext rooms makes an exception for.
 pub const PLAINTEXT_EXCEPTIONS_MAX: usize = 64;
+/// Filters that have a quota for the size of their rooms.
+pub const ROOM_QUOTAS_MAX: usize = 256;
 /// Maximum total size of the publishes that a node has in flight.
 pub const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// Maximum total size of the other commands that a node has in flight, such as changes to users, rooms, members and
@@ -238,6 +245,8 @@ pub const LOCK_TTL_MIN: Duration = Duration::from_secs(10);
 pub const LOCK_TTL_MAX: Duration = Duration::from_secs(300);
 /// Shortest period of a schedule.
 pub const SCHEDULE_PERIOD_MIN: Duration = Duration::from_secs(1);
+/// Repeating schedules follow clocks that are set back by more than this time. They wait out a smaller step.
+pub const SCHEDULE_REWIND_MIN: Duration = Duration::from_secs(3 * 60);
 /// Default number of shards in a new cluster.
 pub const SHARDS_DEFAULT: u32 = 8;
 /// Largest number of shard groups.

@@ -45,6 +45,8 @@ fn every_kind_of_command() {
             Command::UserChange(_) => "user-change",
             Command::UserRekey(_) => "user-rekey",
             Command::PolicySet(_) => "policy-set",
+            Command::QuotaSet(_) => "quota-set",
+            Command::RoomReclaim(_) => "room-reclaim",
             Command::InvitationPut(_) => "invitation-put",
             Command::InvitationWithdraw(_) => "invitation-withdraw",
             Command::InvitationAccept(_) => "invitation-accept",
@@ -93,12 +95,28 @@ fn every_kind_of_command() {
             Command::StateWrite(_) => "state-write",
             Command::LockRenew(_) => "lock-renew",
             Command::StateTick(_) => "state-tick",
+            Command::LocksOrphaned(_) => "locks-orphaned",
         };
         check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
     }
-    assert_eq!(ex::commands().len(), 53, "one of each kind");
+    assert_eq!(ex::commands().len(), 56, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
+}
+
+#[test]
+fn fields_of_lock_pauses_and_rewinds() {
+    check("row-lock-pauses", &row::LockPausesRow { pauses: vec![row::LockPause { name_hash: 7, until_ms: ex::AT }] });
+    check("row-fired", &row::FiredRow { runs: vec![row::FiredRun { first_ms: 1, last_ms: 2 }], planned_ms: ex::AT });
+    check("state-tick-ceiling", &log::StateTick { ceiling_ms: ex::AT, ..log::StateTick::default() });
+}
+
+#[test]
+fn rows_of_quotas() {
+    let rooms = vec![v1::RoomQuota { filter: "logs.>".into(), size_bytes: 1 << 30 }];
+    check("row-quotas", &v1::Quotas { rooms, rooms_per_user: 100 });
+    check("row-room-count", &row::RoomCountRow { count: 3 });
+    check("row-directory-creator", &row::DirectoryRow { creator: "alice".into(), ..row::DirectoryRow::default() });
 }
 
 #[test]

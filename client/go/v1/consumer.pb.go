@@ -87,7 +87,7 @@ func (x Settlement_Outcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Settlement_Outcome.Descriptor instead.
 func (Settlement_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{16, 0}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{18, 0}
 }
 
 // A kind of change.
@@ -150,7 +150,7 @@ func (x ChangeFilterRequest_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChangeFilterRequest_Kind.Descriptor instead.
 func (ChangeFilterRequest_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{20, 0}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{22, 0}
 }
 
 // A state.
@@ -223,7 +223,7 @@ func (x ExplainDeliveryResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ExplainDeliveryResponse_State.Descriptor instead.
 func (ExplainDeliveryResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{27, 0}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{29, 0}
 }
 
 // Settings of the deliveries. 0 = the default.
@@ -235,7 +235,7 @@ type ConsumerSettings struct {
 	// 1,000, 20 by default.
 	DeliveriesMax uint32 `protobuf:"varint,2,opt,name=deliveries_max,json=deliveriesMax,proto3" json:"deliveries_max,omitempty"`
 	// Messages that may be with receivers at a time; 1 to 1,024, 256 by default. Those that wait for another delivery
-	// do not count, but while 1,024 of them wait no new messages are delivered.
+	// do not count.
 	UnackedMax uint32 `protobuf:"varint,3,opt,name=unacked_max,json=unackedMax,proto3" json:"unacked_max,omitempty"`
 	// The pause before a message is delivered again, which doubles each time up to an hour; 1 s by default.
 	RetryMs       uint64 `protobuf:"varint,4,opt,name=retry_ms,json=retryMs,proto3" json:"retry_ms,omitempty"`
@@ -301,6 +301,117 @@ func (x *ConsumerSettings) GetRetryMs() uint64 {
 	return 0
 }
 
+// A limit on the deliveries of a consumer in one room, for all its receivers together. They are spread evenly, and no
+// period has more than `count`. Redeliveries count too.
+type Rate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Deliveries per period; at most 1,000,000. 0 = no limit.
+	Count uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// The period; 1 s to 24 h.
+	PeriodMs      uint64 `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rate) Reset() {
+	*x = Rate{}
+	mi := &file_unibus_v1_consumer_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rate) ProtoMessage() {}
+
+func (x *Rate) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_consumer_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rate.ProtoReflect.Descriptor instead.
+func (*Rate) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Rate) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Rate) GetPeriodMs() uint64 {
+	if x != nil {
+		return x.PeriodMs
+	}
+	return 0
+}
+
+// Consecutive sequences of a room.
+type SequenceRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first one.
+	Start uint64 `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The one after the last.
+	End           uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SequenceRange) Reset() {
+	*x = SequenceRange{}
+	mi := &file_unibus_v1_consumer_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SequenceRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SequenceRange) ProtoMessage() {}
+
+func (x *SequenceRange) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_consumer_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SequenceRange.ProtoReflect.Descriptor instead.
+func (*SequenceRange) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SequenceRange) GetStart() uint64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *SequenceRange) GetEnd() uint64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
 // The state of a consumer.
 type Consumer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -318,7 +429,7 @@ type Consumer struct {
 	Dead uint32 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The first 100 dead messages.
 	DeadSequences []uint64 `protobuf:"varint,7,rep,packed,name=dead_sequences,json=deadSequences,proto3" json:"dead_sequences,omitempty"`
-	// Messages that retention removed before they were acknowledged.
+	// Messages that retention or a purge removed before they were acknowledged.
 	Missed uint64 `protobuf:"varint,8,opt,name=missed,proto3" json:"missed,omitempty"`
 	// Time of the creation, milliseconds since the Unix epoch, log time.
 	CreatedMs uint64 `protobuf:"varint,9,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
@@ -343,14 +454,23 @@ type Consumer struct {
 	// Other users who may work with it.
 	SharedWith []string `protobuf:"bytes,18,rep,name=shared_with,json=sharedWith,proto3" json:"shared_with,omitempty"`
 	// Limit on its dead messages; 0 from older nodes, which keep 1,024.
-	DeadMax       uint32 `protobuf:"varint,19,opt,name=dead_max,json=deadMax,proto3" json:"dead_max,omitempty"`
+	DeadMax uint32 `protobuf:"varint,19,opt,name=dead_max,json=deadMax,proto3" json:"dead_max,omitempty"`
+	// The limit on its deliveries; not set = none.
+	Rate *Rate `protobuf:"bytes,20,opt,name=rate,proto3" json:"rate,omitempty"`
+	// True if it has a rate, and messages that wait for nothing else.
+	Throttled bool `protobuf:"varint,21,opt,name=throttled,proto3" json:"throttled,omitempty"`
+	// Messages that the room still has and that were set aside (see AckRequest.unreadable).
+	SetAside uint64 `protobuf:"varint,22,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	// Time at which retention last added to `missed`, milliseconds since the Unix epoch, log time; 0 = never. A purge
+	// does not set it.
+	MissedMs      uint64 `protobuf:"varint,23,opt,name=missed_ms,json=missedMs,proto3" json:"missed_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[1]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +482,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[1]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +495,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{1}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Consumer) GetName() string {
@@ -511,6 +631,34 @@ func (x *Consumer) GetDeadMax() uint32 {
 	return 0
 }
 
+func (x *Consumer) GetRate() *Rate {
+	if x != nil {
+		return x.Rate
+	}
+	return nil
+}
+
+func (x *Consumer) GetThrottled() bool {
+	if x != nil {
+		return x.Throttled
+	}
+	return false
+}
+
+func (x *Consumer) GetSetAside() uint64 {
+	if x != nil {
+		return x.SetAside
+	}
+	return 0
+}
+
+func (x *Consumer) GetMissedMs() uint64 {
+	if x != nil {
+		return x.MissedMs
+	}
+	return 0
+}
+
 // The users who may work with a consumer beside its own, in the rooms that they may read.
 type Sharing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -522,7 +670,7 @@ type Sharing struct {
 
 func (x *Sharing) Reset() {
 	*x = Sharing{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[2]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +682,7 @@ func (x *Sharing) String() string {
 func (*Sharing) ProtoMessage() {}
 
 func (x *Sharing) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[2]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +695,7 @@ func (x *Sharing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sharing.ProtoReflect.Descriptor instead.
 func (*Sharing) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{2}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Sharing) GetUsers() []string {
@@ -584,14 +732,16 @@ type PutConsumerRequest struct {
 	// the same. Needs feature level 6; older nodes ignore this field.
 	KeyHeader string `protobuf:"bytes,10,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
 	// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
-	Sharing       *Sharing `protobuf:"bytes,11,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	Sharing *Sharing `protobuf:"bytes,11,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
+	Rate          *Rate `protobuf:"bytes,12,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PutConsumerRequest) Reset() {
 	*x = PutConsumerRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[3]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +753,7 @@ func (x *PutConsumerRequest) String() string {
 func (*PutConsumerRequest) ProtoMessage() {}
 
 func (x *PutConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[3]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +766,7 @@ func (x *PutConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutConsumerRequest.ProtoReflect.Descriptor instead.
 func (*PutConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{3}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PutConsumerRequest) GetRoom() *RoomRef {
@@ -696,6 +846,13 @@ func (x *PutConsumerRequest) GetSharing() *Sharing {
 	return nil
 }
 
+func (x *PutConsumerRequest) GetRate() *Rate {
+	if x != nil {
+		return x.Rate
+	}
+	return nil
+}
+
 // The consumer after the request.
 type PutConsumerResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -711,7 +868,7 @@ type PutConsumerResponse struct {
 
 func (x *PutConsumerResponse) Reset() {
 	*x = PutConsumerResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[4]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -723,7 +880,7 @@ func (x *PutConsumerResponse) String() string {
 func (*PutConsumerResponse) ProtoMessage() {}
 
 func (x *PutConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[4]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -736,7 +893,7 @@ func (x *PutConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutConsumerResponse.ProtoReflect.Descriptor instead.
 func (*PutConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{4}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PutConsumerResponse) GetConsumer() *Consumer {
@@ -774,7 +931,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[5]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -786,7 +943,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[5]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -799,7 +956,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{5}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListConsumersRequest) GetRoom() *RoomRef {
@@ -831,7 +988,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[6]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -843,7 +1000,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[6]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -856,7 +1013,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{6}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -895,7 +1052,7 @@ type ListDeadRequest struct {
 
 func (x *ListDeadRequest) Reset() {
 	*x = ListDeadRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[7]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -907,7 +1064,7 @@ func (x *ListDeadRequest) String() string {
 func (*ListDeadRequest) ProtoMessage() {}
 
 func (x *ListDeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[7]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -920,7 +1077,7 @@ func (x *ListDeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeadRequest.ProtoReflect.Descriptor instead.
 func (*ListDeadRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{7}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListDeadRequest) GetRoom() *RoomRef {
@@ -957,7 +1114,7 @@ type ListDeadResponse struct {
 
 func (x *ListDeadResponse) Reset() {
 	*x = ListDeadResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[8]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +1126,7 @@ func (x *ListDeadResponse) String() string {
 func (*ListDeadResponse) ProtoMessage() {}
 
 func (x *ListDeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[8]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +1139,7 @@ func (x *ListDeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeadResponse.ProtoReflect.Descriptor instead.
 func (*ListDeadResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{8}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListDeadResponse) GetMessages() []*DeadMessage {
@@ -1017,7 +1174,7 @@ type DeadMessage struct {
 
 func (x *DeadMessage) Reset() {
 	*x = DeadMessage{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[9]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1029,7 +1186,7 @@ func (x *DeadMessage) String() string {
 func (*DeadMessage) ProtoMessage() {}
 
 func (x *DeadMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[9]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1042,7 +1199,7 @@ func (x *DeadMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadMessage.ProtoReflect.Descriptor instead.
 func (*DeadMessage) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeadMessage) GetSequence() uint64 {
@@ -1086,7 +1243,7 @@ type RemoveConsumerRequest struct {
 
 func (x *RemoveConsumerRequest) Reset() {
 	*x = RemoveConsumerRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[10]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1255,7 @@ func (x *RemoveConsumerRequest) String() string {
 func (*RemoveConsumerRequest) ProtoMessage() {}
 
 func (x *RemoveConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[10]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1268,7 @@ func (x *RemoveConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveConsumerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RemoveConsumerRequest) GetRoom() *RoomRef {
@@ -1137,7 +1294,7 @@ type RemoveConsumerResponse struct {
 
 func (x *RemoveConsumerResponse) Reset() {
 	*x = RemoveConsumerResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[11]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1149,7 +1306,7 @@ func (x *RemoveConsumerResponse) String() string {
 func (*RemoveConsumerResponse) ProtoMessage() {}
 
 func (x *RemoveConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[11]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1162,7 +1319,7 @@ func (x *RemoveConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveConsumerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{13}
 }
 
 // Requests messages.
@@ -1180,14 +1337,17 @@ type FetchRequest struct {
 	// their delivery counts once. A caller that sets it must follow FetchResponse.confirm. Ignored below feature level 7.
 	FetchId uint64 `protobuf:"fixed64,5,opt,name=fetch_id,json=fetchId,proto3" json:"fetch_id,omitempty"`
 	// Maximum size of the answer in bytes; the first message is delivered whatever its size. 0 or more than 2 MiB = 2 MiB.
-	BytesMax      uint32 `protobuf:"varint,6,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
+	BytesMax uint32 `protobuf:"varint,6,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
+	// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For callers
+	// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
+	Confirmed     bool `protobuf:"varint,7,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[12]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1359,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[12]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1372,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FetchRequest) GetRoom() *RoomRef {
@@ -1257,6 +1417,13 @@ func (x *FetchRequest) GetBytesMax() uint32 {
 	return 0
 }
 
+func (x *FetchRequest) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
+}
+
 // The delivered messages; empty if there were none in time.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1272,14 +1439,16 @@ type FetchResponse struct {
 	// The consumer's `ack_wait_ms`. Only set for a fetch with an id.
 	AckWaitMs uint64 `protobuf:"varint,5,opt,name=ack_wait_ms,json=ackWaitMs,proto3" json:"ack_wait_ms,omitempty"`
 	// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
-	History       *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	History *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
+	Missed        uint64 `protobuf:"varint,11,opt,name=missed,proto3" json:"missed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[13]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1460,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[13]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1473,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FetchResponse) GetBatch() *DeliveryBatch {
@@ -1349,6 +1518,13 @@ func (x *FetchResponse) GetHistory() uint64 {
 	return 0
 }
 
+func (x *FetchResponse) GetMissed() uint64 {
+	if x != nil {
+		return x.Missed
+	}
+	return 0
+}
+
 // Reports the results of messages.
 type AckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1366,14 +1542,21 @@ type AckRequest struct {
 	// because the sequences may name other messages. Not set: no such check.
 	History *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// The messages are given up, not done. A work queue keeps them for another consumer, unless the caller may purge it.
-	Skips         bool `protobuf:"varint,11,opt,name=skips,proto3" json:"skips,omitempty"`
+	Skips bool `protobuf:"varint,11,opt,name=skips,proto3" json:"skips,omitempty"`
+	// The caller returns these messages because it lacks their keys. If one is from a time in which neither the caller
+	// nor a user of the consumer was a member, and the room does not share that history, no key will come: all messages
+	// of that time are then set aside. They are not delivered again, hold up no others, and are not acknowledged, so a
+	// work queue keeps them. Ignored below feature level 13.
+	Unreadable bool `protobuf:"varint,12,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
+	// The `delay_ms` of OUTCOME_NAK may be up to 7 days. Ignored below feature level 13.
+	LongDelays    bool `protobuf:"varint,13,opt,name=long_delays,json=longDelays,proto3" json:"long_delays,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AckRequest) Reset() {
 	*x = AckRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[14]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1385,7 +1568,7 @@ func (x *AckRequest) String() string {
 func (*AckRequest) ProtoMessage() {}
 
 func (x *AckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[14]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1398,7 +1581,7 @@ func (x *AckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckRequest.ProtoReflect.Descriptor instead.
 func (*AckRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AckRequest) GetRoom() *RoomRef {
@@ -1450,6 +1633,20 @@ func (x *AckRequest) GetSkips() bool {
 	return false
 }
 
+func (x *AckRequest) GetUnreadable() bool {
+	if x != nil {
+		return x.Unreadable
+	}
+	return false
+}
+
+func (x *AckRequest) GetLongDelays() bool {
+	if x != nil {
+		return x.LongDelays
+	}
+	return false
+}
+
 // Why a message failed.
 type FailureReason struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1463,7 +1660,7 @@ type FailureReason struct {
 
 func (x *FailureReason) Reset() {
 	*x = FailureReason{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[15]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1475,7 +1672,7 @@ func (x *FailureReason) String() string {
 func (*FailureReason) ProtoMessage() {}
 
 func (x *FailureReason) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[15]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1488,7 +1685,7 @@ func (x *FailureReason) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureReason.ProtoReflect.Descriptor instead.
 func (*FailureReason) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FailureReason) GetSequence() uint64 {
@@ -1515,7 +1712,7 @@ type Settlement struct {
 	// The result.
 	Outcome Settlement_Outcome `protobuf:"varint,3,opt,name=outcome,proto3,enum=unibus.v1.Settlement_Outcome" json:"outcome,omitempty"`
 	// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the
-	// same, if all nodes have feature level 5.
+	// same, if all nodes have feature level 5. At most an hour, unless AckRequest.long_delays is set.
 	DelayMs uint64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Messages that wait for another delivery do not count as delivered meanwhile. Set by nodes; a client's value is
 	// ignored.
@@ -1526,7 +1723,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[16]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1538,7 +1735,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[16]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1551,7 +1748,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Settlement) GetFirstSequence() uint64 {
@@ -1591,14 +1788,16 @@ func (x *Settlement) GetWaits() bool {
 
 // Done, on a majority of the nodes.
 type AckResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The times from which messages were set aside, in answer to `unreadable`.
+	SetAside      []*SequenceRange `protobuf:"bytes,1,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AckResponse) Reset() {
 	*x = AckResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[17]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1610,7 +1809,7 @@ func (x *AckResponse) String() string {
 func (*AckResponse) ProtoMessage() {}
 
 func (x *AckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[17]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1623,7 +1822,14 @@ func (x *AckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResponse.ProtoReflect.Descriptor instead.
 func (*AckResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *AckResponse) GetSetAside() []*SequenceRange {
+	if x != nil {
+		return x.SetAside
+	}
+	return nil
 }
 
 // A consumer over a filter, with the state that a later room's consumer begins in.
@@ -1644,14 +1850,18 @@ type FilterConsumer struct {
 	// Other users who may work with it.
 	SharedWith []string `protobuf:"bytes,7,rep,name=shared_with,json=sharedWith,proto3" json:"shared_with,omitempty"`
 	// True if rooms that are older than it are read from their first message too.
-	FromEarliest  bool `protobuf:"varint,8,opt,name=from_earliest,json=fromEarliest,proto3" json:"from_earliest,omitempty"`
+	FromEarliest bool `protobuf:"varint,8,opt,name=from_earliest,json=fromEarliest,proto3" json:"from_earliest,omitempty"`
+	// The limit on the deliveries in each room; not set = none.
+	Rate *Rate `protobuf:"bytes,9,opt,name=rate,proto3" json:"rate,omitempty"`
+	// See ConsumerChange.joins_queues.
+	JoinsQueues   bool `protobuf:"varint,10,opt,name=joins_queues,json=joinsQueues,proto3" json:"joins_queues,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FilterConsumer) Reset() {
 	*x = FilterConsumer{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[18]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1873,7 @@ func (x *FilterConsumer) String() string {
 func (*FilterConsumer) ProtoMessage() {}
 
 func (x *FilterConsumer) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[18]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1886,7 @@ func (x *FilterConsumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FilterConsumer.ProtoReflect.Descriptor instead.
 func (*FilterConsumer) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FilterConsumer) GetFilter() string {
@@ -1735,6 +1945,20 @@ func (x *FilterConsumer) GetFromEarliest() bool {
 	return false
 }
 
+func (x *FilterConsumer) GetRate() *Rate {
+	if x != nil {
+		return x.Rate
+	}
+	return nil
+}
+
+func (x *FilterConsumer) GetJoinsQueues() bool {
+	if x != nil {
+		return x.JoinsQueues
+	}
+	return false
+}
+
 // A change of consumers.
 type ConsumerChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1743,14 +1967,19 @@ type ConsumerChange struct {
 	// Stops the deliveries, or lets them go on; not set: unchanged.
 	Paused *bool `protobuf:"varint,2,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// Not set: unchanged.
-	Sharing       *Sharing `protobuf:"bytes,3,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	Sharing *Sharing `protobuf:"bytes,3,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	// Not set: unchanged. Needs feature level 13; older nodes ignore this field.
+	Rate *Rate `protobuf:"bytes,4,opt,name=rate,proto3" json:"rate,omitempty"`
+	// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
+	// starting at that membership. Not set: unchanged. Ignored below feature level 13.
+	JoinsQueues   *bool `protobuf:"varint,5,opt,name=joins_queues,json=joinsQueues,proto3,oneof" json:"joins_queues,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumerChange) Reset() {
 	*x = ConsumerChange{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[19]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1762,7 +1991,7 @@ func (x *ConsumerChange) String() string {
 func (*ConsumerChange) ProtoMessage() {}
 
 func (x *ConsumerChange) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[19]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1775,7 +2004,7 @@ func (x *ConsumerChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerChange.ProtoReflect.Descriptor instead.
 func (*ConsumerChange) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ConsumerChange) GetSettings() *ConsumerSettings {
@@ -1797,6 +2026,20 @@ func (x *ConsumerChange) GetSharing() *Sharing {
 		return x.Sharing
 	}
 	return nil
+}
+
+func (x *ConsumerChange) GetRate() *Rate {
+	if x != nil {
+		return x.Rate
+	}
+	return nil
+}
+
+func (x *ConsumerChange) GetJoinsQueues() bool {
+	if x != nil && x.JoinsQueues != nil {
+		return *x.JoinsQueues
+	}
+	return false
 }
 
 // Changes the caller's consumer over a filter, and the caller's consumers of that name in the rooms that it selects.
@@ -1821,7 +2064,7 @@ type ChangeFilterRequest struct {
 
 func (x *ChangeFilterRequest) Reset() {
 	*x = ChangeFilterRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[20]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1833,7 +2076,7 @@ func (x *ChangeFilterRequest) String() string {
 func (*ChangeFilterRequest) ProtoMessage() {}
 
 func (x *ChangeFilterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[20]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1846,7 +2089,7 @@ func (x *ChangeFilterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeFilterRequest.ProtoReflect.Descriptor instead.
 func (*ChangeFilterRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeFilterRequest) GetFilter() string {
@@ -1900,7 +2143,7 @@ type ChangeFilterResponse struct {
 
 func (x *ChangeFilterResponse) Reset() {
 	*x = ChangeFilterResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[21]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1912,7 +2155,7 @@ func (x *ChangeFilterResponse) String() string {
 func (*ChangeFilterResponse) ProtoMessage() {}
 
 func (x *ChangeFilterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[21]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1925,7 +2168,7 @@ func (x *ChangeFilterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeFilterResponse.ProtoReflect.Descriptor instead.
 func (*ChangeFilterResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{23}
 }
 
 // Lists consumers over filters.
@@ -1937,7 +2180,7 @@ type ListFiltersRequest struct {
 
 func (x *ListFiltersRequest) Reset() {
 	*x = ListFiltersRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[22]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1949,7 +2192,7 @@ func (x *ListFiltersRequest) String() string {
 func (*ListFiltersRequest) ProtoMessage() {}
 
 func (x *ListFiltersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[22]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1962,7 +2205,7 @@ func (x *ListFiltersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFiltersRequest.ProtoReflect.Descriptor instead.
 func (*ListFiltersRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{24}
 }
 
 // All of the caller's: a user has at most 64.
@@ -1976,7 +2219,7 @@ type ListFiltersResponse struct {
 
 func (x *ListFiltersResponse) Reset() {
 	*x = ListFiltersResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[23]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1988,7 +2231,7 @@ func (x *ListFiltersResponse) String() string {
 func (*ListFiltersResponse) ProtoMessage() {}
 
 func (x *ListFiltersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[23]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2001,7 +2244,7 @@ func (x *ListFiltersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFiltersResponse.ProtoReflect.Descriptor instead.
 func (*ListFiltersResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListFiltersResponse) GetConsumers() []*FilterConsumer {
@@ -2019,14 +2262,16 @@ type FindWorkRequest struct {
 	// The consumer's name, or "USER/NAME".
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Longest wait for a room; at most 10 s. With 0, the answer covers everything that was stored before the request.
-	WaitMs        uint64 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	WaitMs uint64 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// Ids of rooms to leave out, because the caller refuses them. Older nodes ignore this field.
+	ParkedRoomIds [][]byte `protobuf:"bytes,4,rep,name=parked_room_ids,json=parkedRoomIds,proto3" json:"parked_room_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FindWorkRequest) Reset() {
 	*x = FindWorkRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[24]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2283,7 @@ func (x *FindWorkRequest) String() string {
 func (*FindWorkRequest) ProtoMessage() {}
 
 func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[24]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2296,7 @@ func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkRequest.ProtoReflect.Descriptor instead.
 func (*FindWorkRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FindWorkRequest) GetFilter() string {
@@ -2075,6 +2320,13 @@ func (x *FindWorkRequest) GetWaitMs() uint64 {
 	return 0
 }
 
+func (x *FindWorkRequest) GetParkedRoomIds() [][]byte {
+	if x != nil {
+		return x.ParkedRoomIds
+	}
+	return nil
+}
+
 // Up to 32 rooms; none if no room had work in time.
 type FindWorkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2086,7 +2338,7 @@ type FindWorkResponse struct {
 
 func (x *FindWorkResponse) Reset() {
 	*x = FindWorkResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[25]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2098,7 +2350,7 @@ func (x *FindWorkResponse) String() string {
 func (*FindWorkResponse) ProtoMessage() {}
 
 func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[25]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2111,7 +2363,7 @@ func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkResponse.ProtoReflect.Descriptor instead.
 func (*FindWorkResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FindWorkResponse) GetRoomIds() [][]byte {
@@ -2136,7 +2388,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[26]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2400,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[26]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2413,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ExplainDeliveryRequest) GetRoom() *RoomRef {
@@ -2199,14 +2451,16 @@ type ExplainDeliveryResponse struct {
 	// Why it is dead; empty if its time ran out.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The consumer.
-	Consumer      *Consumer `protobuf:"bytes,6,opt,name=consumer,proto3" json:"consumer,omitempty"`
+	Consumer *Consumer `protobuf:"bytes,6,opt,name=consumer,proto3" json:"consumer,omitempty"`
+	// With STATE_DONE: it was not acknowledged, but set aside (see AckRequest.unreadable).
+	SetAside      bool `protobuf:"varint,7,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_unibus_v1_consumer_proto_msgTypes[27]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2218,7 +2472,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_consumer_proto_msgTypes[27]
+	mi := &file_unibus_v1_consumer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2231,7 +2485,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_consumer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ExplainDeliveryResponse) GetState() ExplainDeliveryResponse_State {
@@ -2276,6 +2530,13 @@ func (x *ExplainDeliveryResponse) GetConsumer() *Consumer {
 	return nil
 }
 
+func (x *ExplainDeliveryResponse) GetSetAside() bool {
+	if x != nil {
+		return x.SetAside
+	}
+	return false
+}
+
 var File_unibus_v1_consumer_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_consumer_proto_rawDesc = "" +
@@ -2286,7 +2547,13 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x0edeliveries_max\x18\x02 \x01(\rR\rdeliveriesMax\x12\x1f\n" +
 	"\vunacked_max\x18\x03 \x01(\rR\n" +
 	"unackedMax\x12\x19\n" +
-	"\bretry_ms\x18\x04 \x01(\x04R\aretryMs\"\xbd\x04\n" +
+	"\bretry_ms\x18\x04 \x01(\x04R\aretryMs\"9\n" +
+	"\x04Rate\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1b\n" +
+	"\tperiod_ms\x18\x02 \x01(\x04R\bperiodMs\"7\n" +
+	"\rSequenceRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\x04R\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\x04R\x03end\"\xba\x05\n" +
 	"\bConsumer\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x127\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.unibus.v1.ConsumerSettingsR\bsettings\x12#\n" +
@@ -2310,9 +2577,13 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"key_header\x18\x11 \x01(\tR\tkeyHeader\x12\x1f\n" +
 	"\vshared_with\x18\x12 \x03(\tR\n" +
 	"sharedWith\x12\x19\n" +
-	"\bdead_max\x18\x13 \x01(\rR\adeadMax\"\x1f\n" +
+	"\bdead_max\x18\x13 \x01(\rR\adeadMax\x12#\n" +
+	"\x04rate\x18\x14 \x01(\v2\x0f.unibus.v1.RateR\x04rate\x12\x1c\n" +
+	"\tthrottled\x18\x15 \x01(\bR\tthrottled\x12\x1b\n" +
+	"\tset_aside\x18\x16 \x01(\x04R\bsetAside\x12\x1b\n" +
+	"\tmissed_ms\x18\x17 \x01(\x04R\bmissedMs\"\x1f\n" +
 	"\aSharing\x12\x14\n" +
-	"\x05users\x18\x01 \x03(\tR\x05users\"\x98\x03\n" +
+	"\x05users\x18\x01 \x03(\tR\x05users\"\xbd\x03\n" +
 	"\x12PutConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -2328,7 +2599,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\n" +
 	"key_header\x18\n" +
 	" \x01(\tR\tkeyHeader\x12,\n" +
-	"\asharing\x18\v \x01(\v2\x12.unibus.v1.SharingR\asharingB\t\n" +
+	"\asharing\x18\v \x01(\v2\x12.unibus.v1.SharingR\asharing\x12#\n" +
+	"\x04rate\x18\f \x01(\v2\x0f.unibus.v1.RateR\x04rateB\t\n" +
 	"\a_paused\"\x93\x01\n" +
 	"\x13PutConsumerResponse\x12/\n" +
 	"\bconsumer\x18\x01 \x01(\v2\x13.unibus.v1.ConsumerR\bconsumer\x12\x18\n" +
@@ -2361,14 +2633,15 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x15RemoveConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x18\n" +
-	"\x16RemoveConsumerResponse\"\xb8\x01\n" +
+	"\x16RemoveConsumerResponse\"\xd6\x01\n" +
 	"\fFetchRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
 	"\tcount_max\x18\x03 \x01(\rR\bcountMax\x12\x17\n" +
 	"\await_ms\x18\x04 \x01(\x04R\x06waitMs\x12\x19\n" +
 	"\bfetch_id\x18\x05 \x01(\x06R\afetchId\x12\x1b\n" +
-	"\tbytes_max\x18\x06 \x01(\rR\bbytesMax\"\xdf\x01\n" +
+	"\tbytes_max\x18\x06 \x01(\rR\bbytesMax\x12\x1c\n" +
+	"\tconfirmed\x18\a \x01(\bR\tconfirmed\"\xf7\x01\n" +
 	"\rFetchResponse\x12.\n" +
 	"\x05batch\x18\x01 \x01(\v2\x18.unibus.v1.DeliveryBatchR\x05batch\x12\x1e\n" +
 	"\n" +
@@ -2378,9 +2651,10 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\aconfirm\x18\x04 \x01(\bR\aconfirm\x12\x1e\n" +
 	"\vack_wait_ms\x18\x05 \x01(\x04R\tackWaitMs\x12\x1d\n" +
 	"\ahistory\x18\n" +
-	" \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	" \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x16\n" +
+	"\x06missed\x18\v \x01(\x04R\x06missedB\n" +
 	"\n" +
-	"\b_history\"\x91\x02\n" +
+	"\b_history\"\xd2\x02\n" +
 	"\n" +
 	"AckRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
@@ -2390,7 +2664,12 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\bfetch_id\x18\x05 \x01(\x06R\afetchId\x12\x1d\n" +
 	"\ahistory\x18\n" +
 	" \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x14\n" +
-	"\x05skips\x18\v \x01(\bR\x05skipsB\n" +
+	"\x05skips\x18\v \x01(\bR\x05skips\x12\x1e\n" +
+	"\n" +
+	"unreadable\x18\f \x01(\bR\n" +
+	"unreadable\x12\x1f\n" +
+	"\vlong_delays\x18\r \x01(\bR\n" +
+	"longDelaysB\n" +
 	"\n" +
 	"\b_history\"C\n" +
 	"\rFailureReason\x12\x1a\n" +
@@ -2410,8 +2689,9 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\fOUTCOME_TERM\x10\x03\x12\x17\n" +
 	"\x13OUTCOME_IN_PROGRESS\x10\x04\x12\x13\n" +
 	"\x0fOUTCOME_RELEASE\x10\x05\x12\x0f\n" +
-	"\vOUTCOME_DUE\x10\x06\"\r\n" +
-	"\vAckResponse\"\x91\x02\n" +
+	"\vOUTCOME_DUE\x10\x06\"D\n" +
+	"\vAckResponse\x125\n" +
+	"\tset_aside\x18\x01 \x03(\v2\x18.unibus.v1.SequenceRangeR\bsetAside\"\xd9\x02\n" +
 	"\x0eFilterConsumer\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -2423,12 +2703,18 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"created_ms\x18\x06 \x01(\x04R\tcreatedMs\x12\x1f\n" +
 	"\vshared_with\x18\a \x03(\tR\n" +
 	"sharedWith\x12#\n" +
-	"\rfrom_earliest\x18\b \x01(\bR\ffromEarliest\"\x9f\x01\n" +
+	"\rfrom_earliest\x18\b \x01(\bR\ffromEarliest\x12#\n" +
+	"\x04rate\x18\t \x01(\v2\x0f.unibus.v1.RateR\x04rate\x12!\n" +
+	"\fjoins_queues\x18\n" +
+	" \x01(\bR\vjoinsQueues\"\xfd\x01\n" +
 	"\x0eConsumerChange\x127\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1b.unibus.v1.ConsumerSettingsR\bsettings\x12\x1b\n" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01\x12,\n" +
-	"\asharing\x18\x03 \x01(\v2\x12.unibus.v1.SharingR\asharingB\t\n" +
-	"\a_paused\"\xcf\x02\n" +
+	"\asharing\x18\x03 \x01(\v2\x12.unibus.v1.SharingR\asharing\x12#\n" +
+	"\x04rate\x18\x04 \x01(\v2\x0f.unibus.v1.RateR\x04rate\x12&\n" +
+	"\fjoins_queues\x18\x05 \x01(\bH\x01R\vjoinsQueues\x88\x01\x01B\t\n" +
+	"\a_pausedB\x0f\n" +
+	"\r_joins_queues\"\xcf\x02\n" +
 	"\x13ChangeFilterRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -2447,17 +2733,18 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x14ChangeFilterResponse\"\x14\n" +
 	"\x12ListFiltersRequest\"N\n" +
 	"\x13ListFiltersResponse\x127\n" +
-	"\tconsumers\x18\x01 \x03(\v2\x19.unibus.v1.FilterConsumerR\tconsumers\"V\n" +
+	"\tconsumers\x18\x01 \x03(\v2\x19.unibus.v1.FilterConsumerR\tconsumers\"~\n" +
 	"\x0fFindWorkRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n" +
-	"\await_ms\x18\x03 \x01(\x04R\x06waitMs\"-\n" +
+	"\await_ms\x18\x03 \x01(\x04R\x06waitMs\x12&\n" +
+	"\x0fparked_room_ids\x18\x04 \x03(\fR\rparkedRoomIds\"-\n" +
 	"\x10FindWorkResponse\x12\x19\n" +
 	"\broom_ids\x18\x01 \x03(\fR\aroomIds\"p\n" +
 	"\x16ExplainDeliveryRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\x9e\x03\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xbb\x03\n" +
 	"\x17ExplainDeliveryResponse\x12>\n" +
 	"\x05state\x18\x01 \x01(\x0e2(.unibus.v1.ExplainDeliveryResponse.StateR\x05state\x12\x1e\n" +
 	"\n" +
@@ -2466,7 +2753,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x06due_ms\x18\x03 \x01(\x04R\x05dueMs\x12'\n" +
 	"\x0fbehind_sequence\x18\x04 \x01(\x04R\x0ebehindSequence\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12/\n" +
-	"\bconsumer\x18\x06 \x01(\v2\x13.unibus.v1.ConsumerR\bconsumer\"\x99\x01\n" +
+	"\bconsumer\x18\x06 \x01(\v2\x13.unibus.v1.ConsumerR\bconsumer\x12\x1b\n" +
+	"\tset_aside\x18\a \x01(\bR\bsetAside\"\x99\x01\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tSTATE_NEW\x10\x01\x12\x0e\n" +
@@ -2506,95 +2794,102 @@ func file_unibus_v1_consumer_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_consumer_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_unibus_v1_consumer_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_unibus_v1_consumer_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_unibus_v1_consumer_proto_goTypes = []any{
 	(Settlement_Outcome)(0),            // 0: unibus.v1.Settlement.Outcome
 	(ChangeFilterRequest_Kind)(0),      // 1: unibus.v1.ChangeFilterRequest.Kind
 	(ExplainDeliveryResponse_State)(0), // 2: unibus.v1.ExplainDeliveryResponse.State
 	(*ConsumerSettings)(nil),           // 3: unibus.v1.ConsumerSettings
-	(*Consumer)(nil),                   // 4: unibus.v1.Consumer
-	(*Sharing)(nil),                    // 5: unibus.v1.Sharing
-	(*PutConsumerRequest)(nil),         // 6: unibus.v1.PutConsumerRequest
-	(*PutConsumerResponse)(nil),        // 7: unibus.v1.PutConsumerResponse
-	(*ListConsumersRequest)(nil),       // 8: unibus.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),      // 9: unibus.v1.ListConsumersResponse
-	(*ListDeadRequest)(nil),            // 10: unibus.v1.ListDeadRequest
-	(*ListDeadResponse)(nil),           // 11: unibus.v1.ListDeadResponse
-	(*DeadMessage)(nil),                // 12: unibus.v1.DeadMessage
-	(*RemoveConsumerRequest)(nil),      // 13: unibus.v1.RemoveConsumerRequest
-	(*RemoveConsumerResponse)(nil),     // 14: unibus.v1.RemoveConsumerResponse
-	(*FetchRequest)(nil),               // 15: unibus.v1.FetchRequest
-	(*FetchResponse)(nil),              // 16: unibus.v1.FetchResponse
-	(*AckRequest)(nil),                 // 17: unibus.v1.AckRequest
-	(*FailureReason)(nil),              // 18: unibus.v1.FailureReason
-	(*Settlement)(nil),                 // 19: unibus.v1.Settlement
-	(*AckResponse)(nil),                // 20: unibus.v1.AckResponse
-	(*FilterConsumer)(nil),             // 21: unibus.v1.FilterConsumer
-	(*ConsumerChange)(nil),             // 22: unibus.v1.ConsumerChange
-	(*ChangeFilterRequest)(nil),        // 23: unibus.v1.ChangeFilterRequest
-	(*ChangeFilterResponse)(nil),       // 24: unibus.v1.ChangeFilterResponse
-	(*ListFiltersRequest)(nil),         // 25: unibus.v1.ListFiltersRequest
-	(*ListFiltersResponse)(nil),        // 26: unibus.v1.ListFiltersResponse
-	(*FindWorkRequest)(nil),            // 27: unibus.v1.FindWorkRequest
-	(*FindWorkResponse)(nil),           // 28: unibus.v1.FindWorkResponse
-	(*ExplainDeliveryRequest)(nil),     // 29: unibus.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil),    // 30: unibus.v1.ExplainDeliveryResponse
-	(*RoomRef)(nil),                    // 31: unibus.v1.RoomRef
-	(*StartFrom)(nil),                  // 32: unibus.v1.StartFrom
-	(*DeliveryBatch)(nil),              // 33: unibus.v1.DeliveryBatch
+	(*Rate)(nil),                       // 4: unibus.v1.Rate
+	(*SequenceRange)(nil),              // 5: unibus.v1.SequenceRange
+	(*Consumer)(nil),                   // 6: unibus.v1.Consumer
+	(*Sharing)(nil),                    // 7: unibus.v1.Sharing
+	(*PutConsumerRequest)(nil),         // 8: unibus.v1.PutConsumerRequest
+	(*PutConsumerResponse)(nil),        // 9: unibus.v1.PutConsumerResponse
+	(*ListConsumersRequest)(nil),       // 10: unibus.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),      // 11: unibus.v1.ListConsumersResponse
+	(*ListDeadRequest)(nil),            // 12: unibus.v1.ListDeadRequest
+	(*ListDeadResponse)(nil),           // 13: unibus.v1.ListDeadResponse
+	(*DeadMessage)(nil),                // 14: unibus.v1.DeadMessage
+	(*RemoveConsumerRequest)(nil),      // 15: unibus.v1.RemoveConsumerRequest
+	(*RemoveConsumerResponse)(nil),     // 16: unibus.v1.RemoveConsumerResponse
+	(*FetchRequest)(nil),               // 17: unibus.v1.FetchRequest
+	(*FetchResponse)(nil),              // 18: unibus.v1.FetchResponse
+	(*AckRequest)(nil),                 // 19: unibus.v1.AckRequest
+	(*FailureReason)(nil),              // 20: unibus.v1.FailureReason
+	(*Settlement)(nil),                 // 21: unibus.v1.Settlement
+	(*AckResponse)(nil),                // 22: unibus.v1.AckResponse
+	(*FilterConsumer)(nil),             // 23: unibus.v1.FilterConsumer
+	(*ConsumerChange)(nil),             // 24: unibus.v1.ConsumerChange
+	(*ChangeFilterRequest)(nil),        // 25: unibus.v1.ChangeFilterRequest
+	(*ChangeFilterResponse)(nil),       // 26: unibus.v1.ChangeFilterResponse
+	(*ListFiltersRequest)(nil),         // 27: unibus.v1.ListFiltersRequest
+	(*ListFiltersResponse)(nil),        // 28: unibus.v1.ListFiltersResponse
+	(*FindWorkRequest)(nil),            // 29: unibus.v1.FindWorkRequest
+	(*FindWorkResponse)(nil),           // 30: unibus.v1.FindWorkResponse
+	(*ExplainDeliveryRequest)(nil),     // 31: unibus.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil),    // 32: unibus.v1.ExplainDeliveryResponse
+	(*RoomRef)(nil),                    // 33: unibus.v1.RoomRef
+	(*StartFrom)(nil),                  // 34: unibus.v1.StartFrom
+	(*DeliveryBatch)(nil),              // 35: unibus.v1.DeliveryBatch
 }
 var file_unibus_v1_consumer_proto_depIdxs = []int32{
 	3,  // 0: unibus.v1.Consumer.settings:type_name -> unibus.v1.ConsumerSettings
-	31, // 1: unibus.v1.PutConsumerRequest.room:type_name -> unibus.v1.RoomRef
-	3,  // 2: unibus.v1.PutConsumerRequest.settings:type_name -> unibus.v1.ConsumerSettings
-	32, // 3: unibus.v1.PutConsumerRequest.start:type_name -> unibus.v1.StartFrom
-	5,  // 4: unibus.v1.PutConsumerRequest.sharing:type_name -> unibus.v1.Sharing
-	4,  // 5: unibus.v1.PutConsumerResponse.consumer:type_name -> unibus.v1.Consumer
-	31, // 6: unibus.v1.ListConsumersRequest.room:type_name -> unibus.v1.RoomRef
-	4,  // 7: unibus.v1.ListConsumersResponse.consumers:type_name -> unibus.v1.Consumer
-	31, // 8: unibus.v1.ListDeadRequest.room:type_name -> unibus.v1.RoomRef
-	12, // 9: unibus.v1.ListDeadResponse.messages:type_name -> unibus.v1.DeadMessage
-	31, // 10: unibus.v1.RemoveConsumerRequest.room:type_name -> unibus.v1.RoomRef
-	31, // 11: unibus.v1.FetchRequest.room:type_name -> unibus.v1.RoomRef
-	33, // 12: unibus.v1.FetchResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	31, // 13: unibus.v1.AckRequest.room:type_name -> unibus.v1.RoomRef
-	19, // 14: unibus.v1.AckRequest.settlements:type_name -> unibus.v1.Settlement
-	18, // 15: unibus.v1.AckRequest.reasons:type_name -> unibus.v1.FailureReason
-	0,  // 16: unibus.v1.Settlement.outcome:type_name -> unibus.v1.Settlement.Outcome
-	3,  // 17: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
-	3,  // 18: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
-	5,  // 19: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
-	1,  // 20: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
-	22, // 21: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
-	21, // 22: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
-	31, // 23: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
-	2,  // 24: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
-	4,  // 25: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
-	6,  // 26: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
-	8,  // 27: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
-	10, // 28: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
-	13, // 29: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
-	15, // 30: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
-	17, // 31: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
-	23, // 32: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
-	25, // 33: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
-	27, // 34: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
-	29, // 35: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
-	7,  // 36: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
-	9,  // 37: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
-	11, // 38: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
-	14, // 39: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
-	16, // 40: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
-	20, // 41: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
-	24, // 42: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
-	26, // 43: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
-	28, // 44: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
-	30, // 45: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	4,  // 1: unibus.v1.Consumer.rate:type_name -> unibus.v1.Rate
+	33, // 2: unibus.v1.PutConsumerRequest.room:type_name -> unibus.v1.RoomRef
+	3,  // 3: unibus.v1.PutConsumerRequest.settings:type_name -> unibus.v1.ConsumerSettings
+	34, // 4: unibus.v1.PutConsumerRequest.start:type_name -> unibus.v1.StartFrom
+	7,  // 5: unibus.v1.PutConsumerRequest.sharing:type_name -> unibus.v1.Sharing
+	4,  // 6: unibus.v1.PutConsumerRequest.rate:type_name -> unibus.v1.Rate
+	6,  // 7: unibus.v1.PutConsumerResponse.consumer:type_name -> unibus.v1.Consumer
+	33, // 8: unibus.v1.ListConsumersRequest.room:type_name -> unibus.v1.RoomRef
+	6,  // 9: unibus.v1.ListConsumersResponse.consumers:type_name -> unibus.v1.Consumer
+	33, // 10: unibus.v1.ListDeadRequest.room:type_name -> unibus.v1.RoomRef
+	14, // 11: unibus.v1.ListDeadResponse.messages:type_name -> unibus.v1.DeadMessage
+	33, // 12: unibus.v1.RemoveConsumerRequest.room:type_name -> unibus.v1.RoomRef
+	33, // 13: unibus.v1.FetchRequest.room:type_name -> unibus.v1.RoomRef
+	35, // 14: unibus.v1.FetchResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	33, // 15: unibus.v1.AckRequest.room:type_name -> unibus.v1.RoomRef
+	21, // 16: unibus.v1.AckRequest.settlements:type_name -> unibus.v1.Settlement
+	20, // 17: unibus.v1.AckRequest.reasons:type_name -> unibus.v1.FailureReason
+	0,  // 18: unibus.v1.Settlement.outcome:type_name -> unibus.v1.Settlement.Outcome
+	5,  // 19: unibus.v1.AckResponse.set_aside:type_name -> unibus.v1.SequenceRange
+	3,  // 20: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
+	4,  // 21: unibus.v1.FilterConsumer.rate:type_name -> unibus.v1.Rate
+	3,  // 22: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
+	7,  // 23: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
+	4,  // 24: unibus.v1.ConsumerChange.rate:type_name -> unibus.v1.Rate
+	1,  // 25: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
+	24, // 26: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
+	23, // 27: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
+	33, // 28: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
+	2,  // 29: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
+	6,  // 30: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
+	8,  // 31: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
+	10, // 32: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
+	12, // 33: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
+	15, // 34: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
+	17, // 35: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
+	19, // 36: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
+	25, // 37: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
+	27, // 38: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
+	29, // 39: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
+	31, // 40: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
+	9,  // 41: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
+	11, // 42: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
+	13, // 43: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
+	16, // 44: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
+	18, // 45: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
+	22, // 46: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
+	26, // 47: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
+	28, // 48: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
+	30, // 49: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
+	32, // 50: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
+	41, // [41:51] is the sub-list for method output_type
+	31, // [31:41] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_consumer_proto_init() }
@@ -2604,18 +2899,18 @@ func file_unibus_v1_consumer_proto_init() {
 	}
 	file_unibus_v1_message_proto_init()
 	file_unibus_v1_room_proto_init()
-	file_unibus_v1_consumer_proto_msgTypes[3].OneofWrappers = []any{}
-	file_unibus_v1_consumer_proto_msgTypes[4].OneofWrappers = []any{}
-	file_unibus_v1_consumer_proto_msgTypes[13].OneofWrappers = []any{}
-	file_unibus_v1_consumer_proto_msgTypes[14].OneofWrappers = []any{}
-	file_unibus_v1_consumer_proto_msgTypes[19].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[5].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[6].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[15].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[16].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_consumer_proto_rawDesc), len(file_unibus_v1_consumer_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -36,8 +36,8 @@ type ErasureServiceClient interface {
 	// Erases one message, and begins a wipe. Readers get a part without content in its place, so the sequences have no
 	// gap. The caller must be allowed to manage the room. Safe to repeat.
 	EraseMessage(ctx context.Context, in *EraseMessageRequest, opts ...grpc.CallOption) (*EraseMessageResponse, error)
-	// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room. A
-	// removed room is named by its id. Safe to repeat.
+	// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room, or be
+	// an admin of the cluster while the room exists. A removed room is named by its id. Safe to repeat.
 	BeginWipe(ctx context.Context, in *BeginWipeRequest, opts ...grpc.CallOption) (*BeginWipeResponse, error)
 	// Names the nodes that have not completed a wipe.
 	GetWipe(ctx context.Context, in *GetWipeRequest, opts ...grpc.CallOption) (*GetWipeResponse, error)
@@ -93,8 +93,8 @@ type ErasureServiceServer interface {
 	// Erases one message, and begins a wipe. Readers get a part without content in its place, so the sequences have no
 	// gap. The caller must be allowed to manage the room. Safe to repeat.
 	EraseMessage(context.Context, *EraseMessageRequest) (*EraseMessageResponse, error)
-	// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room. A
-	// removed room is named by its id. Safe to repeat.
+	// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room, or be
+	// an admin of the cluster while the room exists. A removed room is named by its id. Safe to repeat.
 	BeginWipe(context.Context, *BeginWipeRequest) (*BeginWipeResponse, error)
 	// Names the nodes that have not completed a wipe.
 	GetWipe(context.Context, *GetWipeRequest) (*GetWipeResponse, error)

@@ -92,7 +92,7 @@ const (
 	WriteOutcome_WRITE_OUTCOME_LOCK_LOST WriteOutcome = 3
 	// The basis is too old. Sign again with `position` as the basis, and send that under a new number.
 	WriteOutcome_WRITE_OUTCOME_BASIS_STALE WriteOutcome = 4
-	// The cluster was restored a short time ago, and grants no locks while forgotten holders may still be running.
+	// An earlier holder may still be running, because the cluster was restored or the room was created again.
 	WriteOutcome_WRITE_OUTCOME_LOCKS_PAUSED WriteOutcome = 5
 )
 

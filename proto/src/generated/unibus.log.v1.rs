@@ -8,7 +8,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 65, 83"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -180,6 +180,15 @@ pub mod proposal {
         /// shard, level 12: expires keys and locks, and fires schedules.
         #[prost(message, tag = "82")]
         StateTick(super::StateTick),
+        /// meta, level 13: changes one quota.
+        #[prost(message, tag = "64")]
+        QuotaSet(super::QuotaSet),
+        /// meta, level 13: records a purge by an admin of the cluster in the audit log; then shard: deletes the entries.
+        #[prost(message, tag = "65")]
+        RoomReclaim(super::RoomReclaim),
+        /// shard, level 13: pauses the locks that were held in a removed room.
+        #[prost(message, tag = "83")]
+        LocksOrphaned(super::LocksOrphaned),
     }
 }
 /// A node of the plan.
@@ -840,6 +849,9 @@ pub struct ConsumerPut {
     /// The caller may not purge the room, so a work queue keeps the jobs that this command skips. Known from level 13 on.
     #[prost(bool, tag = "11")]
     pub keeps_skipped: bool,
+    /// The limit on its deliveries; not set: unchanged. Known from level 13 on.
+    #[prost(message, optional, tag = "12")]
+    pub rate: ::core::option::Option<super::super::v1::Rate>,
 }
 /// Creates, changes or removes a consumer over a filter, and the consumers of its name in the rooms that it selects.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -942,6 +954,9 @@ pub struct ConsumerFetch {
     /// The id that the retries of this fetch share; 0 = none. Known from level 7 on.
     #[prost(fixed64, tag = "4")]
     pub fetch_id: u64,
+    /// The deliveries count without a confirmation. Known from level 13 on.
+    #[prost(bool, tag = "5")]
+    pub confirmed: bool,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -977,6 +992,15 @@ pub struct ConsumerAck {
     /// A caller who may not purge the room skips the entries, so a work queue keeps them. Known from level 13 on.
     #[prost(bool, tag = "11")]
     pub keeps_skipped: bool,
+    /// The worker could not read the entries, so they do not count towards the rate. Known from level 13 on.
+    #[prost(bool, tag = "12")]
+    pub unreadable: bool,
+    /// Entries that no worker can read, and that are set aside. Known from level 13 on.
+    #[prost(message, repeated, tag = "13")]
+    pub set_aside: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
+    /// Failed entries may wait for longer than an hour. Known from level 13 on.
+    #[prost(bool, tag = "14")]
+    pub long_delays: bool,
 }
 /// The answer to a command: the same on every replica.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1248,4 +1272,60 @@ pub struct StateTick {
     /// The revoked ones among the devices whose schedules are due (16 bytes each). Only their users' shards know that.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub revoked_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// A time that most clocks are known not to have passed; 0 = unknown. Repeating schedules that were planned well after
+    /// it go back to it. Known from level 13 on.
+    #[prost(uint64, tag = "35")]
+    pub ceiling_ms: u64,
+}
+/// The locks that were held when a room was removed. No room with its subject grants them while their holders may run.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocksOrphaned {
+    /// The subject of the room.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// Its held locks.
+    #[prost(message, repeated, tag = "2")]
+    pub locks: ::prost::alloc::vec::Vec<OrphanedLock>,
+}
+/// A lock that was held when its room was removed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrphanedLock {
+    /// The first 8 bytes of the SHA-256 of its name, big-endian; 0 = all names.
+    #[prost(fixed64, tag = "1")]
+    pub name_hash: u64,
+    /// The rest of its time to live at the removal. It is a duration, because each shard has its own log time.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+}
+/// Changes one quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaSet {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The change.
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<super::super::v1::QuotaChange>,
+    /// The requesting user.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket; not part of the request's identity.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// A purge by an admin of the cluster who may not manage the room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomReclaim {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The first sequence that stays, at most the next one.
+    #[prost(uint64, tag = "2")]
+    pub before_sequence: u64,
+    /// The requesting user.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
 }

@@ -191,6 +191,16 @@ pub struct DirectoryRow {
     /// SHA-256 of the event's payload (32 bytes): distinguishes a retry from another room with the same id.
     #[prost(bytes = "bytes", tag = "6")]
     pub event_hash: ::prost::bytes::Bytes,
+    /// The user whose quota of rooms it counts against; empty below feature level 13.
+    #[prost(string, tag = "7")]
+    pub creator: ::prost::alloc::string::String,
+}
+/// The rooms of the directory that one user has created.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomCountRow {
+    /// Their number, at least 1.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
 }
 /// meta: subject -> room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -294,6 +304,16 @@ pub struct RoomRow {
     /// The consumers of a work queue that were removed a short time ago, oldest first.
     #[prost(message, repeated, tag = "24")]
     pub vacancies: ::prost::alloc::vec::Vec<Vacancy>,
+    /// Set from a rise of the floor until all consumers have settled the deleted entries.
+    #[prost(message, optional, tag = "25")]
+    pub unsettled: ::core::option::Option<Deleted>,
+}
+/// Entries that a room has deleted.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Deleted {
+    /// Those that were no jobs, beside roster events, ascending. No consumer misses them.
+    #[prost(message, repeated, tag = "1")]
+    pub no_jobs: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
 }
 /// A removed consumer, whose jobs a work queue keeps for a successor.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -307,6 +327,9 @@ pub struct Vacancy {
     /// Log time of the removal.
     #[prost(uint64, tag = "3")]
     pub since_ms: u64,
+    /// The consumer's user; empty below feature level 13.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
 }
 /// The first entry that a room stored after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -768,6 +791,21 @@ pub struct ConsumerRow {
     /// The sequence after the last such entry; 0 = there is none.
     #[prost(uint64, tag = "16")]
     pub skipped_to: u64,
+    /// The waiting entries for which `unacked` has no space; not set = none.
+    #[prost(message, optional, tag = "17")]
+    pub overflow: ::core::option::Option<OverflowRow>,
+    /// The limit on its deliveries; not set = none.
+    #[prost(message, optional, tag = "18")]
+    pub rate: ::core::option::Option<super::super::v1::Rate>,
+    /// Log time in microseconds from which on the rate allows the next delivery.
+    #[prost(uint64, tag = "19")]
+    pub rate_due_us: u64,
+    /// Entries from outside the membership that it has passed without acknowledging them, ascending.
+    #[prost(message, repeated, tag = "20")]
+    pub set_aside: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
+    /// Log time at which retention last added to `missed`; 0 = never.
+    #[prost(uint64, tag = "21")]
+    pub missed_ms: u64,
 }
 /// A summary of rows that a consumer has set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -819,6 +857,12 @@ pub struct FilterRow {
     /// Other users who may work with it.
     #[prost(string, repeated, tag = "6")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The limit on the deliveries in each room; not set = none.
+    #[prost(message, optional, tag = "7")]
+    pub rate: ::core::option::Option<super::super::v1::Rate>,
+    /// Work queues that its user joins get the consumer too.
+    #[prost(bool, tag = "8")]
+    pub joins_queues: bool,
 }
 /// shard: a change of a consumer over a filter that has not reached all rooms. By user, name and filter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -848,6 +892,35 @@ pub struct FailureRow {
     /// Log time of the report.
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
+}
+/// The summary of a consumer's pages of waiting entries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverflowRow {
+    /// Number of entries.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The first entry.
+    #[prost(uint64, tag = "2")]
+    pub first_sequence: u64,
+    /// No entry has this sequence or a later one.
+    #[prost(uint64, tag = "3")]
+    pub end_sequence: u64,
+    /// Log time at which the first entry is due; 0 = all wait for their keys.
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
+    /// Bit `key % 64` is set for each key that the pages have had.
+    #[prost(fixed64, tag = "5")]
+    pub key_bits: u64,
+    /// Fetches that have served other entries first, since one last served those that are due here.
+    #[prost(uint32, tag = "6")]
+    pub turns_passed: u32,
+}
+/// shard: the waiting entries of a consumer among 256 sequences. By room, user, name and page.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OverflowPageRow {
+    /// The entries, ascending.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<UnackedRun>,
 }
 /// Consecutive entries in the same state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -923,6 +996,43 @@ pub struct ShardState {
     /// Log time of the first entry after the last restore.
     #[prost(uint64, tag = "6")]
     pub started_ms: u64,
+}
+/// The locks of a subject that are not granted, because their holders in removed rooms may still be running.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LockPausesRow {
+    /// Ascending by hash.
+    #[prost(message, repeated, tag = "1")]
+    pub pauses: ::prost::alloc::vec::Vec<LockPause>,
+}
+/// The pause of one lock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockPause {
+    /// As in OrphanedLock.
+    #[prost(fixed64, tag = "1")]
+    pub name_hash: u64,
+    /// Log time at which the pause ends.
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+}
+/// The occurrences that a repeating schedule has fired.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FiredRow {
+    /// Ascending and disjoint.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<FiredRun>,
+    /// The time of day at which the schedule's due time was chosen.
+    #[prost(uint64, tag = "2")]
+    pub planned_ms: u64,
+}
+/// Consecutive occurrences of a schedule that must not fire again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FiredRun {
+    /// The time of the first one.
+    #[prost(uint64, tag = "1")]
+    pub first_ms: u64,
+    /// The time of the last one.
+    #[prost(uint64, tag = "2")]
+    pub last_ms: u64,
 }
 /// The state of a room that has ever had some.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

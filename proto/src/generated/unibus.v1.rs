@@ -1590,7 +1590,7 @@ pub mod room_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-        /// level 5.
+        /// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
         pub async fn purge_room(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeRoomRequest>,
@@ -1678,7 +1678,7 @@ pub mod room_service_server {
             tonic::Status,
         >;
         /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-        /// level 5.
+        /// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
         async fn purge_room(
             &self,
             request: tonic::Request<super::PurgeRoomRequest>,
@@ -4416,8 +4416,8 @@ pub mod erasure_service_client {
                 .insert(GrpcMethod::new("unibus.v1.ErasureService", "EraseMessage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room. A
-        /// removed room is named by its id. Safe to repeat.
+        /// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room, or be
+        /// an admin of the cluster while the room exists. A removed room is named by its id. Safe to repeat.
         pub async fn begin_wipe(
             &mut self,
             request: impl tonic::IntoRequest<super::BeginWipeRequest>,
@@ -4492,8 +4492,8 @@ pub mod erasure_service_server {
             tonic::Response<super::EraseMessageResponse>,
             tonic::Status,
         >;
-        /// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room. A
-        /// removed room is named by its id. Safe to repeat.
+        /// Begins a wipe of everything that was deleted in a room so far. The caller must be allowed to manage the room, or be
+        /// an admin of the cluster while the room exists. A removed room is named by its id. Safe to repeat.
         async fn begin_wipe(
             &self,
             request: tonic::Request<super::BeginWipeRequest>,
@@ -6128,12 +6128,33 @@ pub struct ConsumerSettings {
     #[prost(uint32, tag = "2")]
     pub deliveries_max: u32,
     /// Messages that may be with receivers at a time; 1 to 1,024, 256 by default. Those that wait for another delivery
-    /// do not count, but while 1,024 of them wait no new messages are delivered.
+    /// do not count.
     #[prost(uint32, tag = "3")]
     pub unacked_max: u32,
     /// The pause before a message is delivered again, which doubles each time up to an hour; 1 s by default.
     #[prost(uint64, tag = "4")]
     pub retry_ms: u64,
+}
+/// A limit on the deliveries of a consumer in one room, for all its receivers together. They are spread evenly, and no
+/// period has more than `count`. Redeliveries count too.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rate {
+    /// Deliveries per period; at most 1,000,000. 0 = no limit.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The period; 1 s to 24 h.
+    #[prost(uint64, tag = "2")]
+    pub period_ms: u64,
+}
+/// Consecutive sequences of a room.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SequenceRange {
+    /// The first one.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// The one after the last.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
 }
 /// The state of a consumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6159,7 +6180,7 @@ pub struct Consumer {
     /// The first 100 dead messages.
     #[prost(uint64, repeated, tag = "7")]
     pub dead_sequences: ::prost::alloc::vec::Vec<u64>,
-    /// Messages that retention removed before they were acknowledged.
+    /// Messages that retention or a purge removed before they were acknowledged.
     #[prost(uint64, tag = "8")]
     pub missed: u64,
     /// Time of the creation, milliseconds since the Unix epoch, log time.
@@ -6197,6 +6218,19 @@ pub struct Consumer {
     /// Limit on its dead messages; 0 from older nodes, which keep 1,024.
     #[prost(uint32, tag = "19")]
     pub dead_max: u32,
+    /// The limit on its deliveries; not set = none.
+    #[prost(message, optional, tag = "20")]
+    pub rate: ::core::option::Option<Rate>,
+    /// True if it has a rate, and messages that wait for nothing else.
+    #[prost(bool, tag = "21")]
+    pub throttled: bool,
+    /// Messages that the room still has and that were set aside (see AckRequest.unreadable).
+    #[prost(uint64, tag = "22")]
+    pub set_aside: u64,
+    /// Time at which retention last added to `missed`, milliseconds since the Unix epoch, log time; 0 = never. A purge
+    /// does not set it.
+    #[prost(uint64, tag = "23")]
+    pub missed_ms: u64,
 }
 /// The users who may work with a consumer beside its own, in the rooms that they may read.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6244,6 +6278,9 @@ pub struct PutConsumerRequest {
     /// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
     #[prost(message, optional, tag = "11")]
     pub sharing: ::core::option::Option<Sharing>,
+    /// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
+    #[prost(message, optional, tag = "12")]
+    pub rate: ::core::option::Option<Rate>,
 }
 /// The consumer after the request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6357,6 +6394,10 @@ pub struct FetchRequest {
     /// Maximum size of the answer in bytes; the first message is delivered whatever its size. 0 or more than 2 MiB = 2 MiB.
     #[prost(uint32, tag = "6")]
     pub bytes_max: u32,
+    /// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For callers
+    /// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
+    #[prost(bool, tag = "7")]
+    pub confirmed: bool,
 }
 /// The delivered messages; empty if there were none in time.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6380,6 +6421,9 @@ pub struct FetchResponse {
     /// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
     #[prost(fixed64, optional, tag = "10")]
     pub history: ::core::option::Option<u64>,
+    /// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
+    #[prost(uint64, tag = "11")]
+    pub missed: u64,
 }
 /// Reports the results of messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6406,6 +6450,15 @@ pub struct AckRequest {
     /// The messages are given up, not done. A work queue keeps them for another consumer, unless the caller may purge it.
     #[prost(bool, tag = "11")]
     pub skips: bool,
+    /// The caller returns these messages because it lacks their keys. If one is from a time in which neither the caller
+    /// nor a user of the consumer was a member, and the room does not share that history, no key will come: all messages
+    /// of that time are then set aside. They are not delivered again, hold up no others, and are not acknowledged, so a
+    /// work queue keeps them. Ignored below feature level 13.
+    #[prost(bool, tag = "12")]
+    pub unreadable: bool,
+    /// The `delay_ms` of OUTCOME_NAK may be up to 7 days. Ignored below feature level 13.
+    #[prost(bool, tag = "13")]
+    pub long_delays: bool,
 }
 /// Why a message failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6430,7 +6483,7 @@ pub struct Settlement {
     #[prost(enumeration = "settlement::Outcome", tag = "3")]
     pub outcome: i32,
     /// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the
-    /// same, if all nodes have feature level 5.
+    /// same, if all nodes have feature level 5. At most an hour, unless AckRequest.long_delays is set.
     #[prost(uint64, tag = "4")]
     pub delay_ms: u64,
     /// Messages that wait for another delivery do not count as delivered meanwhile. Set by nodes; a client's value is
@@ -6501,8 +6554,12 @@ pub mod settlement {
     }
 }
 /// Done, on a majority of the nodes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AckResponse {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AckResponse {
+    /// The times from which messages were set aside, in answer to `unreadable`.
+    #[prost(message, repeated, tag = "1")]
+    pub set_aside: ::prost::alloc::vec::Vec<SequenceRange>,
+}
 /// A consumer over a filter, with the state that a later room's consumer begins in.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilterConsumer {
@@ -6530,6 +6587,12 @@ pub struct FilterConsumer {
     /// True if rooms that are older than it are read from their first message too.
     #[prost(bool, tag = "8")]
     pub from_earliest: bool,
+    /// The limit on the deliveries in each room; not set = none.
+    #[prost(message, optional, tag = "9")]
+    pub rate: ::core::option::Option<Rate>,
+    /// See ConsumerChange.joins_queues.
+    #[prost(bool, tag = "10")]
+    pub joins_queues: bool,
 }
 /// A change of consumers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6543,6 +6606,13 @@ pub struct ConsumerChange {
     /// Not set: unchanged.
     #[prost(message, optional, tag = "3")]
     pub sharing: ::core::option::Option<Sharing>,
+    /// Not set: unchanged. Needs feature level 13; older nodes ignore this field.
+    #[prost(message, optional, tag = "4")]
+    pub rate: ::core::option::Option<Rate>,
+    /// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
+    /// starting at that membership. Not set: unchanged. Ignored below feature level 13.
+    #[prost(bool, optional, tag = "5")]
+    pub joins_queues: ::core::option::Option<bool>,
 }
 /// Changes the caller's consumer over a filter, and the caller's consumers of that name in the rooms that it selects.
 /// They keep their positions.
@@ -6648,6 +6718,9 @@ pub struct FindWorkRequest {
     /// Longest wait for a room; at most 10 s. With 0, the answer covers everything that was stored before the request.
     #[prost(uint64, tag = "3")]
     pub wait_ms: u64,
+    /// Ids of rooms to leave out, because the caller refuses them. Older nodes ignore this field.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub parked_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Up to 32 rooms; none if no room had work in time.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6690,6 +6763,9 @@ pub struct ExplainDeliveryResponse {
     /// The consumer.
     #[prost(message, optional, tag = "6")]
     pub consumer: ::core::option::Option<Consumer>,
+    /// With STATE_DONE: it was not acknowledged, but set aside (see AckRequest.unreadable).
+    #[prost(bool, tag = "7")]
+    pub set_aside: bool,
 }
 /// Nested message and enum types in `ExplainDeliveryResponse`.
 pub mod explain_delivery_response {
@@ -15436,7 +15512,7 @@ pub enum WriteOutcome {
     LockLost = 3,
     /// The basis is too old. Sign again with `position` as the basis, and send that under a new number.
     BasisStale = 4,
-    /// The cluster was restored a short time ago, and grants no locks while forgotten holders may still be running.
+    /// An earlier holder may still be running, because the cluster was restored or the room was created again.
     LocksPaused = 5,
 }
 impl WriteOutcome {
@@ -16159,6 +16235,556 @@ pub mod state_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.StateService";
     impl<T> tonic::server::NamedService for StateServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A limit on the size of each room that a filter selects. A room above it refuses new messages with DISK_FULL, and
+/// deletes nothing. If a request fills the room, its remaining messages are answered with OUT_OF_ORDER.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomQuota {
+    /// E.g. "logs.>".
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// The limit on Room.size_bytes.
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
+}
+/// The quotas of a cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Quotas {
+    /// The most specific filter comes first, and the first one that matches a room applies.
+    #[prost(message, repeated, tag = "1")]
+    pub rooms: ::prost::alloc::vec::Vec<RoomQuota>,
+    /// Maximum number of existing rooms that one user has created; 0 = no limit. Admins of the cluster are exempt.
+    #[prost(uint64, tag = "2")]
+    pub rooms_per_user: u64,
+}
+/// A change of one quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaChange {
+    /// Exactly one.
+    #[prost(oneof = "quota_change::Quota", tags = "1, 2")]
+    pub quota: ::core::option::Option<quota_change::Quota>,
+}
+/// Nested message and enum types in `QuotaChange`.
+pub mod quota_change {
+    /// Exactly one.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Quota {
+        /// Replaces the quota with the same filter; a size of 0 removes it.
+        #[prost(message, tag = "1")]
+        Room(super::RoomQuota),
+        /// See Quotas.rooms_per_user.
+        #[prost(uint64, tag = "2")]
+        RoomsPerUser(u64),
+    }
+}
+/// Requests the quotas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetQuotasRequest {}
+/// The quotas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetQuotasResponse {
+    /// The quotas.
+    #[prost(message, optional, tag = "1")]
+    pub quotas: ::core::option::Option<Quotas>,
+}
+/// Changes one quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    /// 16 random bytes; a repeated id gets the same answer.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The change.
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<QuotaChange>,
+}
+/// The change is in force.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaResponse {}
+/// Requests a page of all rooms.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRoomUsageRequest {
+    /// Only subjects that match, e.g. "ops.>"; empty = all.
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// Largest number of rooms; 0 = 100, no more than 1,000.
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
+}
+/// A room as the admins of the cluster see it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomUsage {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<Room>,
+    /// The handles of its admins, ascending.
+    #[prost(string, repeated, tag = "2")]
+    pub admins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user whose quota of rooms it counts against; empty if it was created below feature level 13.
+    #[prost(string, tag = "3")]
+    pub creator: ::prost::alloc::string::String,
+}
+/// A page of rooms, which may be empty although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRoomUsageResponse {
+    /// Rooms in ascending order of subject.
+    #[prost(message, repeated, tag = "1")]
+    pub rooms: ::prost::alloc::vec::Vec<RoomUsage>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod space_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The disk space that rooms take, and the quotas that limit it.
+    #[derive(Debug, Clone)]
+    pub struct SpaceServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> SpaceServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> SpaceServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            SpaceServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the quotas. Any signed-in user may ask.
+        pub async fn get_quotas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetQuotasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.SpaceService/GetQuotas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.SpaceService", "GetQuotas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets or removes one quota. Admins only. Needs feature level 13.
+        pub async fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.SpaceService/SetQuota",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.SpaceService", "SetQuota"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns all rooms with their sizes and admins, also those that the caller may not read. Admins only.
+        pub async fn list_room_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRoomUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRoomUsageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.SpaceService/ListRoomUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.SpaceService", "ListRoomUsage"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod space_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with SpaceServiceServer.
+    #[async_trait]
+    pub trait SpaceService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the quotas. Any signed-in user may ask.
+        async fn get_quotas(
+            &self,
+            request: tonic::Request<super::GetQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetQuotasResponse>,
+            tonic::Status,
+        >;
+        /// Sets or removes one quota. Admins only. Needs feature level 13.
+        async fn set_quota(
+            &self,
+            request: tonic::Request<super::SetQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetQuotaResponse>,
+            tonic::Status,
+        >;
+        /// Returns all rooms with their sizes and admins, also those that the caller may not read. Admins only.
+        async fn list_room_usage(
+            &self,
+            request: tonic::Request<super::ListRoomUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRoomUsageResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The disk space that rooms take, and the quotas that limit it.
+    #[derive(Debug)]
+    pub struct SpaceServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> SpaceServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for SpaceServiceServer<T>
+    where
+        T: SpaceService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.SpaceService/GetQuotas" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetQuotasSvc<T: SpaceService>(pub Arc<T>);
+                    impl<
+                        T: SpaceService,
+                    > tonic::server::UnaryService<super::GetQuotasRequest>
+                    for GetQuotasSvc<T> {
+                        type Response = super::GetQuotasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetQuotasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SpaceService>::get_quotas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetQuotasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.SpaceService/SetQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetQuotaSvc<T: SpaceService>(pub Arc<T>);
+                    impl<
+                        T: SpaceService,
+                    > tonic::server::UnaryService<super::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
+                        type Response = super::SetQuotaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetQuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SpaceService>::set_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetQuotaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.SpaceService/ListRoomUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRoomUsageSvc<T: SpaceService>(pub Arc<T>);
+                    impl<
+                        T: SpaceService,
+                    > tonic::server::UnaryService<super::ListRoomUsageRequest>
+                    for ListRoomUsageSvc<T> {
+                        type Response = super::ListRoomUsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRoomUsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SpaceService>::list_room_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRoomUsageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for SpaceServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.SpaceService";
+    impl<T> tonic::server::NamedService for SpaceServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -45,7 +45,7 @@ pub fn commands() -> Vec<Command> {
             change: Some(unibus_proto::v1::ConsumerChange {
                 settings: Some(SETTINGS),
                 paused: Some(true),
-                sharing: None,
+                ..Default::default()
             }),
             key_header: "host".into(),
             from_earliest: true,

@@ -1,0 +1,79 @@
+//! The limits and the text form of a consumer's rate.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::limits::RATE_COUNT_MAX;
+use crate::v1::Rate;
+
+const SECOND_MS: u64 = 1_000;
+const DAY_MS: u64 = 24 * 3_600_000;
+/// The units of a period, the longest first.
+const UNITS: [(&str, u64); 5] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", SECOND_MS), ("ms", 1)];
+
+impl Rate {
+    /// Checks the limits. A count of 0, which means no limit, is valid with any period.
+    pub fn check(&self) -> Result<(), String> {
+        if self.count == 0 || self.count <= RATE_COUNT_MAX && (SECOND_MS..=DAY_MS).contains(&self.period_ms) {
+            return Ok(());
+        }
+        Err(format!("rate: found {self}, expected at most {RATE_COUNT_MAX} deliveries in a period of 1 s to 24 h"))
+    }
+}
+
+impl FromStr for Rate {
+    type Err = String;
+
+    /// Parses a rate such as `10/s` or `5/10m`, or `none`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "none" {
+            return Ok(Self::default());
+        }
+        let rate = parse(text).ok_or_else(|| {
+            format!(
+                "rate: found {text:?}, expected a count above 0 and a period, such as 10/s, 600/m or 5/10s, or none"
+            )
+        })?;
+        rate.check().map(|()| rate)
+    }
+}
+
+fn parse(text: &str) -> Option<Rate> {
+    let (count, period) = text.split_once('/')?;
+    let (number, unit) = period.split_at(period.find(|c: char| !c.is_ascii_digit())?);
+    let number: u64 = if number.is_empty() { 1 } else { number.parse().ok()? };
+    let (_, unit_ms) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
+    Some(Rate { count: count.parse().ok().filter(|count| *count > 0)?, period_ms: number.checked_mul(unit_ms)? })
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fits = |(_, unit_ms): &(&str, u64)| self.period_ms > 0 && self.period_ms.is_multiple_of(*unit_ms);
+        let (unit, unit_ms) = UNITS.into_iter().find(fits).unwrap_or(("s", SECOND_MS));
+        match (self.count, self.period_ms / unit_ms) {
+            (0, _) => f.write_str("none"),
+            (count, 1) => write!(f, "{count}/{unit}"),
+            (count, number) => write!(f, "{count}/{number}{unit}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_printed_as_it_was_written() {
+        assert_eq!("5/10s".parse(), Ok(Rate { count: 5, period_ms: 10_000 }));
+        for text in ["none", "10/s", "600/m", "5/10s", "3/1500ms", "1000000/d"] {
+            assert_eq!(text.parse::<Rate>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn a_rate_outside_the_limits_is_refused() {
+        for text in ["", "10", "0/s", "-1/s", "1/0s", "1/999ms", "1/25h", "1000001/s", "1/5", "1/9999999999999999d"] {
+            assert!(text.parse::<Rate>().is_err(), "{text}");
+        }
+    }
+}
