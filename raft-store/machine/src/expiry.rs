@@ -6,7 +6,7 @@ use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
 
 use crate::backlog;
-use crate::consumer::filter;
+use crate::consumer::{deleted, filter};
 use crate::e2e::keyring;
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::publish::{ids, producer};
@@ -37,7 +37,11 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
     ids::tick(step);
     filter::tick(step);
     retention::tick(step);
-    backlog::tick(step);
+    for (room, expired) in backlog::tick(step) {
+        if step.knows_jobs() {
+            deleted::settle_marked(step, room, &expired);
+        }
+    }
     Ok(done())
 }
 

@@ -43,7 +43,7 @@
 //!
 //! | Folder | Rules |
 //! |---|---|
-//! | `meta/` | nodes, users, devices, invitations, grants, the policy, the room directory and the audit log |
+//! | `meta/` | nodes, users, devices, invitations, grants, the policy, quotas, the room directory and the audit log |
 //! | `room/` | a room in its shard: members, access, timeline, retention and removal |
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
@@ -80,13 +80,14 @@ mod views;
 
 pub use apply::Machine;
 pub use backlog::is_search;
+pub use consumer::KEYS_AHEAD_MAX;
 pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use limits::Limits;
 pub use meta::cluster::{
-    BATCH_IDS_LEVEL, INVITATIONS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, REPLIES_LEVEL, SIGNED_ROOMS_LEVEL,
-    SKIPPED_JOBS_LEVEL, STATE_LEVEL,
+    BATCH_IDS_LEVEL, INVITATIONS_LEVEL, JOBS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, QUOTAS_LEVEL, REPLIES_LEVEL,
+    SIGNED_ROOMS_LEVEL, STATE_LEVEL,
 };
 pub use meta::cluster::{FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};

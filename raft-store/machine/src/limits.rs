@@ -6,7 +6,7 @@ use unibus_proto::limits::WAITING_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Places for the jobs of a consumer that wait for another delivery.
+    /// Places in a consumer's row for jobs that wait for another delivery.
     pub waiting: u32,
     /// Rows of each kind that one tick handles, so that it cannot hold up the group. The rest is due at once.
     pub tick_rows: usize,

@@ -8,7 +8,7 @@ use crate::apply::Machine;
 use crate::event::{Applied, Event};
 use crate::key::Key;
 use crate::limits::Limits;
-use crate::meta::cluster::{KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
+use crate::meta::cluster::{JOBS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::rows::{self, Rows};
 
 /// The answer to a command that was not refused.
@@ -63,6 +63,11 @@ impl<'a, R: Rows> Step<'a, R> {
     /// True if this shard has consumers over filters, and keeps dead letters in rows of their own.
     pub(crate) fn knows_work_queues(&self) -> bool {
         self.group.feature_level >= WORK_QUEUES_LEVEL
+    }
+
+    /// True if consumers of this shard follow the rules of [`JOBS_LEVEL`].
+    pub(crate) fn knows_jobs(&self) -> bool {
+        self.group.feature_level >= JOBS_LEVEL
     }
 
     /// True if this shard rewrites its segments, and wipes deleted bytes.

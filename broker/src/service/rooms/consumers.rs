@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{StoredDelivery, is_search};
+use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -132,7 +132,7 @@ impl<E: Env> Service<E> {
     /// Returns whether a work queue keeps the jobs that this caller skips, because the caller may not purge it.
     fn keeps_skipped(&self, Asked { access, actor, .. }: &Asked) -> bool {
         let may_purge = access.may.manage && self.check_member_key(actor, access).is_ok();
-        !may_purge && self.shards().feature_level() >= unibus_machine::SKIPPED_JOBS_LEVEL
+        !may_purge && self.shards().feature_level() >= JOBS_LEVEL
     }
 
     /// Creates a consumer, or changes it.
@@ -144,6 +144,9 @@ impl<E: Env> Service<E> {
         let must_exist = request.must_exist || asked.user != asked.actor;
         if request.sharing.is_some() {
             self.enable_work_queues(&format!("consumer {}: sharing", asked.name)).await?;
+        }
+        if request.rate.is_some() {
+            self.enable_level(&format!("consumer {}: a rate", asked.name), JOBS_LEVEL).await?;
         }
         if request.clears || must_exist || request.paused.is_some() {
             self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), WAITS_LEVEL).await?;
@@ -168,6 +171,7 @@ impl<E: Env> Service<E> {
             paused: request.paused,
             must_exist,
             sharing: request.sharing,
+            rate: request.rate,
             key_header: request.key_header,
             keeps_skipped: self.keeps_skipped(&asked),
         };
@@ -356,7 +360,8 @@ impl<E: Env> Service<E> {
 
     /// Hands out messages; waits for one if there is none.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
-        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max } = request;
+        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed } = request;
+        let confirmed = confirmed && self.shards().feature_level() >= JOBS_LEVEL;
         let fetch_id = self.known_fetch_id(fetch_id);
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
@@ -372,24 +377,35 @@ impl<E: Env> Service<E> {
             // A caller that does not wait gets everything committed before its request.
             self.shards().barrier(asked.access.shard).await?;
         }
-        let mut looked_at = count_max as usize;
-        while self.until_ready(&asked, fetch_id, ends).await? {
-            let keys = self.next_keys(&asked.access, (&asked.user, &asked.name), looked_at).await?;
-            // All of these may have to wait for others with the same key.
-            looked_at = (2 * looked_at).min(BATCH_MESSAGES_MAX);
-            let fetch = ConsumerFetch { consumer: asked.reference(), count_max, keys, fetch_id };
+        let Asked { access, user, name, .. } = &asked;
+        let replica = self.shards().group(access.shard)?;
+        let overflows = || replica.view(|machine| machine.consumer_overflows(access.room, user, name));
+        let mut looked_at = count_max as usize * if overflows() { 2 } else { 1 };
+        let mut patience = Duration::ZERO;
+        let mut response = FetchResponse::default();
+        while self.until_ready(&asked, fetch_id, ends, patience).await? {
+            let keys = self.next_keys(access, (user, name), looked_at).await?;
+            let fetch = ConsumerFetch { consumer: asked.reference(), count_max, keys, fetch_id, confirmed };
             let fetched = match self.shards().propose_and_see(asked.access.shard, Command::ConsumerFetch(fetch)).await?
             {
                 (_, Reply::Fetched(fetched)) => fetched,
                 (_, other) => return Err(unexpected("consumer fetch", &other)),
             };
-            let response = self.read_out(&asked, fetched, bytes_max).await?;
-            if !response.deliveries.is_empty() {
-                self.counters().delivered(response.deliveries.len());
-                return Ok(response);
+            let found = self.read_out(&asked, fetched, bytes_max).await?;
+            if !found.deliveries.is_empty() {
+                self.counters().delivered(found.deliveries.len());
+                response = found;
+                break;
             }
+            // All of those entries may have to wait for others with the same key.
+            looked_at = (2 * looked_at).min(if overflows() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX });
+            patience = CLOCKS_APART;
         }
-        Ok(FetchResponse::default())
+
+        let now_ms = self.shards().log_time_now(access.shard);
+        response.missed =
+            replica.view(|machine| machine.recently_missed(access.room, (user, name), now_ms)).unwrap_or(0);
+        Ok(response)
     }
 
     /// The id of a fetch for the log: none while an older node would ignore it.
@@ -403,12 +419,12 @@ impl<E: Env> Service<E> {
         if request.settlements.iter().any(|settlement| settlement.outcome() == Became::Due) {
             self.enable_work_queues(&format!("consumer {}: ending the pause before a retry", asked.name)).await?;
         }
-        self.tell_consumer(&asked, request).await?;
-        Ok(AckResponse {})
+        self.tell_consumer(&asked, request).await
     }
 
-    async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<()> {
-        let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, .. } = request;
+    async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<AckResponse> {
+        let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, unreadable, long_delays, .. } =
+            request;
         let fetch_id = self.known_fetch_id(fetch_id);
         let waits = self.shards().feature_level() >= WAITS_LEVEL;
         for settlement in &mut settlements {
@@ -421,17 +437,42 @@ impl<E: Env> Service<E> {
         if !waits {
             reasons.clear();
         }
-        let keeps_skipped = skips && self.keeps_skipped(asked);
-        let ack = ConsumerAck { consumer: asked.reference(), settlements, reasons, fetch_id, history, keeps_skipped };
-        self.shards().propose(asked.access.shard, Command::ConsumerAck(ack)).await.map(drop)
+
+        let Asked { access, actor, user, name } = asked;
+        let knows_jobs = self.shards().feature_level() >= JOBS_LEVEL;
+        let unreadable = unreadable && knows_jobs;
+        let mut set_aside = Vec::new();
+        if unreadable && settlements.len() <= BATCH_MESSAGES_MAX {
+            // This node must know the membership and the sharing under which another node has delivered the jobs.
+            self.shards().barrier(access.shard).await?;
+            let replica = self.shards().group(access.shard)?;
+            let times =
+                replica.view(|machine| machine.times_to_set_aside(access.room, (user, name), actor, &settlements));
+            set_aside = times.unwrap_or_default();
+        }
+        let ack = ConsumerAck {
+            consumer: asked.reference(),
+            settlements,
+            reasons,
+            fetch_id,
+            history,
+            keeps_skipped: skips && self.keeps_skipped(asked),
+            unreadable,
+            set_aside: set_aside.clone(),
+            long_delays: long_delays && knows_jobs,
+        };
+        self.shards().propose(access.shard, Command::ConsumerAck(ack)).await?;
+        Ok(AckResponse { set_aside })
     }
 
-    /// Waits until there is something to hand out; returns false when the time is up first.
+    /// Waits until there is something to hand out; returns false when the time is up first. If an entry is due only by
+    /// this node's clock, it waits for `patience` more.
     async fn until_ready(
         &self,
         Asked { access, user, name, .. }: &Asked,
         fetch_id: u64,
         ends: InstantOf<E>,
+        patience: Duration,
     ) -> Outcome<bool> {
         let replica = self.shards().group(access.shard)?;
         let _waiter = replica.await_commits();
@@ -443,7 +484,7 @@ impl<E: Env> Service<E> {
                 Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(access.shard))),
             };
             if pause.is_zero() {
-                sleep::<E>(CLOCKS_APART).await;
+                sleep::<E>(patience).await;
                 return Ok(true);
             }
             let left = ends.saturating_duration_since(now::<E>());
@@ -479,7 +520,7 @@ impl<E: Env> Service<E> {
         }
         let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
         let history = Some(self.history_of(access.shard)?);
-        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history })
+        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
     async fn read_run(&self, access: &Access, run: &HandedOut, out: &mut ReadOut) -> Outcome<()> {
@@ -488,8 +529,8 @@ impl<E: Env> Service<E> {
             let (left, count) = (out.bytes_max.saturating_sub(out.chunk.bytes()).max(1), (end - next) as usize);
             let found = match self.read_timeline(access.shard, access.room, next, left, count).await {
                 Ok(found) => found,
-                // Retention removed the messages first; the next fetch counts them as missed.
-                Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(()),
+                // Retention removed the messages first; they count as missed once they are given back.
+                Err(failure) if failure.code == ErrorCode::OutOfRange => break,
                 Err(failure) => return Err(failure),
             };
             if found.is_empty() {

@@ -1,11 +1,12 @@
 //! Consumers over filters (`machine/src/consumer/filter.rs`). Each shard has its own copy of one, and an index of the
 //! rooms that have work for it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{select_all, try_join_all};
 use tokio::task::yield_now;
-use unibus_machine::{Machine, Rows};
+use unibus_machine::{JOBS_LEVEL, Machine, Rows};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::FETCH_WAIT_MAX;
@@ -82,6 +83,9 @@ impl<E: Env> Service<E> {
             Kind::Unspecified => return Err(Failure::invalid("kind: not set, expected put, adopt, change or remove")),
         };
         self.enable_work_queues("consumers over a filter").await?;
+        if request.change.as_ref().is_some_and(|change| change.rate.is_some()) {
+            self.enable_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
+        }
         self.shards().barriers(self.room_shards()).await?;
         if request.kind() == Kind::Adopt && self.has_filter(&named) {
             return self.until_swept(&named).await.map(|()| ChangeFilterResponse {});
@@ -192,10 +196,11 @@ impl<E: Env> Service<E> {
         let ends = now::<E>() + Duration::from_millis(request.wait_ms).min(FETCH_WAIT_MAX);
         let replicas = self.room_shards().map(|shard| self.shards().group(shard)).collect::<Result<Vec<_>, _>>()?;
         let _waiters: Vec<_> = replicas.iter().map(|replica| replica.await_commits()).collect();
+        let parked = request.parked_room_ids.iter().filter_map(|id| RoomId::from_bytes(id).ok()).collect();
         let mut is_current = false;
         loop {
             let applied: Vec<u64> = replicas.iter().map(|replica| replica.applied_index()).collect();
-            let (room_ids, pause) = self.search(actor, &named)?;
+            let (room_ids, pause) = self.search(actor, &named, &parked)?;
             if !room_ids.is_empty() {
                 return Ok(FindWorkResponse { room_ids });
             }
@@ -223,7 +228,12 @@ impl<E: Env> Service<E> {
     }
 
     /// The rooms whose work has waited longest, and the time until the next one has.
-    fn search(&self, actor: &Handle, named: &Named) -> Outcome<(Vec<bytes::Bytes>, Duration)> {
+    fn search(
+        &self,
+        actor: &Handle,
+        named: &Named,
+        parked: &BTreeSet<RoomId>,
+    ) -> Outcome<(Vec<bytes::Bytes>, Duration)> {
         let mut ready = Vec::new();
         let mut pause = STALENESS_CHECK;
         for shard in self.room_shards() {
@@ -231,7 +241,7 @@ impl<E: Env> Service<E> {
             self.shards().group(shard)?.view(|machine| {
                 let now_ms = estimate_ms.max(machine.log_time());
                 let until_ms = now_ms + STALENESS_CHECK.as_millis() as u64;
-                let wanted = |room| may_work_in(machine, room, actor, named);
+                let wanted = |room| !parked.contains(&room) && may_work_in(machine, room, actor, named);
                 for (due_ms, room) in machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_MAX, wanted) {
                     match due_ms.saturating_sub(now_ms) {
                         0 => ready.push((due_ms, room)),
@@ -263,6 +273,6 @@ fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, name
 
 /// A room's consumer as the model of one over a filter. The pause of one room is not meant for the others.
 fn as_model(subject: String, consumer: Consumer) -> FilterConsumer {
-    let Consumer { name, settings, key_header, created_ms, .. } = consumer;
-    FilterConsumer { filter: subject, name, settings, key_header, created_ms, ..FilterConsumer::default() }
+    let Consumer { name, settings, key_header, created_ms, rate, .. } = consumer;
+    FilterConsumer { filter: subject, name, settings, key_header, created_ms, rate, ..FilterConsumer::default() }
 }

@@ -2,6 +2,9 @@
 //! one row for them, under the time at which the first one expires. Times are rounded up to whole seconds, the interval
 //! of ticks, so that a busy room has few runs.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRow, ExpiringRun, RoomRow};
 
@@ -67,8 +70,9 @@ fn replace<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>)
     }
 }
 
-/// Marks the messages that have expired.
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+/// Marks the messages that have expired, and returns them by room.
+pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
+    let mut expired = BTreeMap::<_, Vec<_>>::new();
     let now_ms = step.aged_ms();
     let (from, _) = range_of_kind(ordinal::EXPIRING);
     let to = [&[ordinal::EXPIRING], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
@@ -80,7 +84,9 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
         let mut runs = rows::decode::<ExpiringRow>(&key, value).runs;
         for run in runs.extract_if(.., |run| run.expires_ms <= now_ms) {
             skips::mark(step.rows, (id, &room), run.first_sequence..end(&run));
+            expired.entry(id).or_default().push(run.first_sequence.max(room.floor)..end(&run));
         }
         replace(step.rows, id, page, runs);
     }
+    expired
 }

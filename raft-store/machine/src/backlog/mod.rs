@@ -18,7 +18,7 @@ use unibus_proto::v1::{Header, OutgoingMessage};
 
 pub(crate) use self::check::check;
 pub(crate) use self::expiring::tick;
-pub(crate) use self::skips::{forget, is_marked};
+pub(crate) use self::skips::{by_page, forget, is_marked, marked_in, page_of};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::room::retention;
@@ -54,10 +54,7 @@ impl Arrivals {
     /// Notes the message that takes the room's next sequence. Its time to live is in ms; 0 = no limit.
     pub(crate) fn note(&mut self, sequence: u64, message: &OutgoingMessage, now_ms: u64, ttl_ms: u64) {
         if message.part || is_search(&message.headers) {
-            match self.skipped.last_mut() {
-                Some(last) if last.end == sequence => last.end += 1,
-                _ => self.skipped.push(sequence..sequence + 1),
-            }
+            skips::push(&mut self.skipped, sequence);
         } else if ttl_ms > 0 {
             expiring::push(&mut self.expiring, expiring::run(sequence, retention::expires_ms(now_ms, ttl_ms)));
         }
@@ -83,6 +80,20 @@ pub(crate) fn jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from:
     }
     let skipped = roster_events_from(rows, (id, room), from) + skips::count_from(rows, (id, room), from);
     (room.next_sequence - from).saturating_sub(skipped)
+}
+
+/// The number of jobs that a room still has within a range.
+pub(crate) fn jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+    jobs_from(rows, room, range.start).saturating_sub(jobs_from(rows, room, range.end))
+}
+
+/// The number of entries within a range that are no roster events, also below the floor.
+pub(crate) fn messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+    if range.is_empty() {
+        return 0;
+    }
+    let events = roster_events_from(rows, room, range.start) - roster_events_from(rows, room, range.end);
+    range.end - range.start - events
 }
 
 /// The number of roster events from a sequence on.

@@ -18,7 +18,7 @@ pub(super) const PAGE_ENTRIES: u64 = 256;
 const WORD_BITS: u64 = u64::BITS as u64;
 
 /// The page of an entry.
-pub(super) fn page_of(sequence: u64) -> u64 {
+pub(crate) fn page_of(sequence: u64) -> u64 {
     sequence / PAGE_ENTRIES
 }
 
@@ -28,7 +28,7 @@ pub(super) fn end_of_sum(page: u64) -> u64 {
 }
 
 /// Cuts a range of sequences into the parts that lie in one page each.
-pub(super) fn by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
+pub(crate) fn by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
     let pages = page_of(sequences.start)..sequences.end.div_ceil(PAGE_ENTRIES);
     let part = move |page: u64| sequences.start.max(page * PAGE_ENTRIES)..sequences.end.min((page + 1) * PAGE_ENTRIES);
     pages.map(move |page| (page, part(page))).filter(|(_, part)| !part.is_empty())
@@ -53,6 +53,24 @@ pub(super) fn has_bit(row: &SkipPageRow, sequence: u64) -> bool {
 /// Returns whether an entry is marked.
 pub(crate) fn is_marked<R: Rows>(rows: &R, id: RoomId, sequence: u64) -> bool {
     has_bit(&read(rows, id, page_of(sequence)), sequence)
+}
+
+/// The marked entries among `sequences`, ascending.
+pub(crate) fn marked_in<R: Rows>(rows: &R, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
+    let mut marked = Vec::new();
+    for (page, part) in by_page(sequences) {
+        let Some(row) = rows::get::<SkipPageRow>(rows, &Key::SkipPage(id, page)) else { continue };
+        part.filter(|sequence| has_bit(&row, *sequence)).for_each(|sequence| push(&mut marked, sequence));
+    }
+    marked
+}
+
+/// Appends an entry to ascending ranges.
+pub(super) fn push(ranges: &mut Vec<Range<u64>>, sequence: u64) {
+    match ranges.last_mut() {
+        Some(last) if last.end == sequence => last.end += 1,
+        _ => ranges.push(sequence..sequence + 1),
+    }
 }
 
 /// Marks those of the entries that the room has and that are not marked yet.

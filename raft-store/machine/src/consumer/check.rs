@@ -5,12 +5,15 @@ use unibus_proto::row::RoomRow;
 
 use super::cursor::{Cursor, FAILURES_MAX};
 use super::unacked::end;
-use super::{ConsumerId, dead, due, filter, in_range};
+use super::{ConsumerId, dead, due, filter, in_range, waiting};
 use crate::apply::Machine;
 use crate::invariants::{count, each_row, ensure};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::closing;
 use crate::rows::{self, Rows};
+
+/// The kinds of rows in which a consumer keeps entries beside its own row.
+const OUTSIDE_ROW: [u8; 2] = [ordinal::SET_ASIDE, ordinal::OVERFLOW];
 
 pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
@@ -18,20 +21,22 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let mut indexed = 0;
     for (id, row) in in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
         indexed += u64::from(row.due_ms != 0);
-        let cursor = Cursor { waiting_max: machine.limits.waiting, ..Cursor::of(row, machine.log_time()) };
+        let cursor = Cursor::new(row, &machine.group_row(), machine.limits);
         let checked = one(rows, &id, &cursor);
         set_aside += checked.map_err(|why| format!("consumer {} of {}: {why}", id.name, id.user))?;
     }
     each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
         if closing::is_closed(&room) {
-            set_aside += count(rows, &[&[ordinal::SET_ASIDE], &id.0[..]].concat());
+            set_aside += OUTSIDE_ROW.iter().map(|kind| count(rows, &[&[*kind], &id.0[..]].concat())).sum::<u64>();
         }
         filter::check(rows, id, &room)
     })?;
-    let found = [ordinal::SET_ASIDE, ordinal::WORK_DUE].map(|kind| count(rows, &[kind]));
+    let found = [OUTSIDE_ROW.iter().map(|kind| count(rows, &[*kind])).sum::<u64>(), count(rows, &[ordinal::WORK_DUE])];
     ensure(found == [set_aside, indexed], || {
-        format!("{found:?} rows of dead letters and of the index, but consumers have {set_aside} and {indexed}")
+        format!(
+            "{found:?} rows of dead or waiting entries and of the index, but consumers have {set_aside} and {indexed}"
+        )
     })
 }
 
@@ -61,5 +66,5 @@ fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, Strin
         return Ok(0);
     }
     due::check(rows, id, cursor, &room)?;
-    dead::check(rows, id, cursor)
+    Ok(dead::check(rows, id, cursor)? + waiting::check(rows, id, cursor)?)
 }

@@ -1,14 +1,18 @@
 //! The deliveries of one consumer: which entries it hands out next, and what a settlement does to them.
 
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX, WAITING_MAX};
+use std::collections::BTreeSet;
+
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
-use unibus_proto::row::{ConsumerRow, FailureRow, RoomRow, UnackedRun};
+use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
 
-use super::unacked::{QUEUED_DUE_MS, Unacked, end};
-use super::{dead, in_order};
+use super::unacked::{QUEUED_DUE_MS, Unacked, end, is_queued};
+use super::{dead, in_order, rate};
 use crate::fields::invalid;
+use crate::limits::Limits;
+use crate::meta::cluster::{JOBS_LEVEL, WORK_QUEUES_LEVEL};
 use crate::mutants;
 use crate::rows::Rows;
 use crate::step::Step;
@@ -32,28 +36,66 @@ pub(super) struct Cursor {
     pub(super) has_shelves: bool,
     /// The first entry that may not be handed out as a new one, although the room has it.
     pub(super) new_end: u64,
-    /// Places for entries that wait for another delivery.
+    /// Places in the row for entries that wait for another delivery.
     pub(super) waiting_max: u32,
+    /// True if further waiting entries go to rows of their own.
+    pub(super) has_overflow: bool,
+    /// True if the deliveries of the fetch count without a confirmation.
+    pub(super) is_confirmed: bool,
+    /// Longest delay that a settlement may ask for.
+    pub(super) delay_ms_max: u64,
+    /// The keys of the next entries that earlier ones in the overflow have too.
+    pub(super) keys_elsewhere: BTreeSet<u64>,
+    /// The runs when the rules of `waiting.rs` last held, and the keys that have changed in the overflow since.
+    pub(super) checked: Unacked,
+    pub(super) touched_keys: BTreeSet<u64>,
 }
 
 impl Cursor {
-    pub(super) fn of(mut row: ConsumerRow, now: u64) -> Self {
+    /// The cursor at a shard's log time, under the rules of its feature level.
+    pub(super) fn new(mut row: ConsumerRow, group: &GroupRow, limits: Limits) -> Self {
         let unacked = Unacked::new(std::mem::take(&mut row.unacked));
         Self {
             settings: row.settings.unwrap_or_default(),
             row,
+            checked: unacked.clone(),
             unacked,
-            now,
+            now: group.at_ms,
             fetch_id: 0,
-            has_shelves: false,
+            has_shelves: group.feature_level >= WORK_QUEUES_LEVEL,
             new_end: u64::MAX,
-            waiting_max: WAITING_MAX,
+            waiting_max: limits.waiting,
+            has_overflow: group.feature_level >= JOBS_LEVEL,
+            is_confirmed: false,
+            delay_ms_max: RETRY_MS_MAX,
+            keys_elsewhere: BTreeSet::new(),
+            touched_keys: BTreeSet::new(),
         }
     }
 
-    /// The cursor for a command, under the rules of the shard's feature level.
+    /// The cursor for a command.
     pub(super) fn in_shard<R: Rows>(row: ConsumerRow, step: &Step<'_, R>) -> Self {
-        Self { has_shelves: step.knows_work_queues(), waiting_max: step.limits.waiting, ..Self::of(row, step.now()) }
+        Self::new(row, &step.group, step.limits)
+    }
+
+    /// The keys whose entries have changed since `checked`.
+    pub(super) fn take_touched_keys(&mut self) -> BTreeSet<u64> {
+        let mut keys = std::mem::take(&mut self.touched_keys);
+        keys.extend(self.unacked.not_in(&self.checked).chain(self.checked.not_in(&self.unacked)).map(|run| run.key));
+        keys
+    }
+
+    /// The first entry that is neither acknowledged nor dead.
+    pub(super) fn acked_to(&self) -> u64 {
+        let in_row = self.unacked.runs().iter().find(|run| !run.dead).map(|run| run.first_sequence);
+        let revived = self.row.revived.map(|shelf| shelf.first_sequence);
+        let in_overflow = self.row.overflow.map(|summary| summary.first_sequence);
+        [in_row, revived, in_overflow].into_iter().flatten().fold(self.row.next_sequence, u64::min)
+    }
+
+    /// The number of entries that wait for another delivery, without dead letters that are still on their shelf.
+    pub(super) fn waiting(&self) -> u32 {
+        self.unacked.waiting() + self.row.overflow.map_or(0, |summary| summary.count)
     }
 
     pub(super) fn into_row(mut self) -> ConsumerRow {
@@ -110,13 +152,13 @@ impl Cursor {
     }
 
     /// The number of further entries that may be handed out before some are acknowledged.
-    fn free_hands(&self) -> u64 {
+    pub(super) fn free_hands(&self) -> u64 {
         self.settings.unacked_max.saturating_sub(self.unacked.in_hand()).into()
     }
 
     /// True if few enough entries wait for another delivery.
     fn takes_new(&self) -> bool {
-        self.unacked.waiting_places() < self.waiting_max && self.unacked.waiting() < QUEUED_MAX
+        (self.has_overflow || self.unacked.waiting_places() < self.waiting_max) && self.waiting() < QUEUED_MAX
     }
 
     /// True if this fetch hands out new entries first. If entries that fail again and again always went
@@ -134,7 +176,8 @@ impl Cursor {
         self.now + self.settings.ack_wait_ms
     }
 
-    /// Skips entries that retention has deleted, and counts them as missed, unless their time to live was over.
+    /// Below feature level 13: skips entries that retention has deleted, and counts them as missed, unless their time to
+    /// live was over.
     pub(super) fn forget_below(&mut self, room: &RoomRow) {
         let missed_below = room.floor.saturating_sub(room.expired);
         let lost: u64 = self.unacked.take(0, missed_below).iter().map(|run| u64::from(run.count)).sum();
@@ -143,28 +186,39 @@ impl Cursor {
         self.row.next_sequence = self.row.next_sequence.max(room.floor);
     }
 
-    /// Hands out up to `count_max` entries, or those that an earlier attempt of the fetch holds.
-    pub(super) fn fetch(&mut self, count_max: u32, room: &RoomRow, keys: &EntryKeys, reply: &mut FetchReply) {
+    /// Hands out the entries again that an earlier attempt of the fetch holds.
+    pub(super) fn repeat(&mut self) -> Vec<HandedOut> {
         let repeated = |run: &UnackedRun| HandedOut {
             first_sequence: run.first_sequence,
             count: run.count,
             deliveries: run.deliveries,
         };
-        reply.runs = self.held().filter(|run| run.due_ms > self.now).map(repeated).collect();
-        if reply.runs.is_empty() {
-            let mut left = u64::from(count_max);
-            if self.turn_is_new() {
-                left -= self.hand_out_new(left, room, keys, &mut reply.runs);
-            }
-            left = self.hand_out_again(left, &mut reply.runs);
-            self.hand_out_new(left, room, keys, &mut reply.runs);
-            reply.runs.sort_by_key(|run| run.first_sequence);
-        } else {
+        let runs: Vec<_> = self.held().filter(|run| run.due_ms > self.now).map(repeated).collect();
+        if !runs.is_empty() {
             self.renew();
         }
-        if self.fetch_id != 0 {
-            reply.confirm = self.held().any(|run| run.unconfirmed);
-            reply.ack_wait_ms = self.settings.ack_wait_ms;
+        runs
+    }
+
+    /// Hands out at most `left` entries: new ones, and those of the row that are due again.
+    pub(super) fn hand_out_any(&mut self, mut left: u64, room: &RoomRow, keys: &EntryKeys) -> Vec<HandedOut> {
+        let mut runs = Vec::new();
+        if self.turn_is_new() {
+            left -= self.hand_out_new(left, room, keys, &mut runs);
+        }
+        left = self.hand_out_again(left, &mut runs);
+        self.hand_out_new(left, room, keys, &mut runs);
+        runs.sort_by_key(|run| run.first_sequence);
+        runs
+    }
+
+    /// The answer of a fetch that has handed out these entries.
+    pub(super) fn reply(&self, runs: Vec<HandedOut>) -> FetchReply {
+        FetchReply {
+            runs,
+            until_ms: self.until_ms(),
+            confirm: self.held().any(|run| run.unconfirmed),
+            ack_wait_ms: if self.fetch_id == 0 { 0 } else { self.settings.ack_wait_ms },
         }
     }
 
@@ -177,12 +231,20 @@ impl Cursor {
         if self.held().any(|run| run.due_ms > self.now) {
             return 0;
         }
+        self.work_ms(self.row.next_sequence < room.next_sequence).max(rate::ready_ms(&self.row))
+    }
+
+    /// The log time from which on there is an entry to hand out, whatever the pause and the rate allow.
+    pub(super) fn work_ms(&self, has_new: bool) -> u64 {
         let has_free_hands = self.free_hands() > 0;
-        if self.row.next_sequence < room.next_sequence && has_free_hands && self.takes_new() {
+        if has_new && has_free_hands && self.takes_new() {
             return 0;
         }
         let candidates = in_order::candidates(self.unacked.runs()).into_iter();
-        candidates.filter(|run| has_free_hands || !run.waits).map(|run| run.due_ms).min().unwrap_or(u64::MAX)
+        let in_row = candidates.filter(|run| has_free_hands || !run.waits).map(|run| run.due_ms);
+        let in_overflow =
+            self.row.overflow.map(|summary| summary.due_ms).filter(|due_ms| has_free_hands && *due_ms != 0);
+        in_row.chain(in_overflow).min().unwrap_or(u64::MAX)
     }
 
     /// Moves the consumer to another place. Entries from there on are handed out anew; earlier ones that are not
@@ -247,8 +309,9 @@ impl Cursor {
             return 0;
         }
         let mut taken = in_order::unfinished(self.unacked.runs());
+        taken.extend(&self.keys_elsewhere);
         let mut count = 0;
-        let mut may_wait = self.waiting_max - self.unacked.waiting_places();
+        let mut may_wait = if self.has_overflow { u32::MAX } else { self.waiting_max - self.unacked.waiting_places() };
         let due_ms = if self.has_shelves { QUEUED_DUE_MS } else { self.now };
         for sequence in (self.row.next_sequence..).take(there as usize) {
             let Some(key) = in_order::key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else { break };
@@ -272,7 +335,8 @@ impl Cursor {
         let count = count as u32;
         let due_ms = self.until_ms();
         let fetch_id = self.fetch_id;
-        let unconfirmed = fetch_id != 0 && (deliveries > 1 || deliveries >= self.settings.deliveries_max);
+        let unconfirmed =
+            fetch_id != 0 && !self.is_confirmed && (deliveries > 1 || deliveries >= self.settings.deliveries_max);
         let run = UnackedRun {
             first_sequence,
             count,
@@ -325,7 +389,7 @@ impl Cursor {
 
     /// Changes entries, which then belong to no fetch any more.
     fn change(&mut self, from: u64, to: u64, change: impl Fn(&Self, UnackedRun) -> UnackedRun) {
-        for run in self.unacked.take_unqueued(from, to) {
+        for run in self.unacked.take_if(from..to, |run| !is_queued(run)) {
             let run = change(self, UnackedRun { fetch_id: 0, unconfirmed: false, ..run });
             self.unacked.put(run);
         }
@@ -337,10 +401,10 @@ impl Cursor {
         let doubled = self.settings.retry_ms.saturating_mul(1 << deliveries.saturating_sub(1).min(32));
         let pause = match delay_ms {
             _ if run.dead => 0,
-            0 => doubled,
-            delay => delay,
+            0 => doubled.min(RETRY_MS_MAX),
+            delay => delay.min(self.delay_ms_max),
         };
-        UnackedRun { deliveries, due_ms: self.now + pause.min(RETRY_MS_MAX), dead: false, waits, ..run }
+        UnackedRun { deliveries, due_ms: self.now + pause, dead: false, waits, ..run }
     }
 
     /// Schedules another delivery as if this one had not happened.
@@ -355,6 +419,15 @@ impl Cursor {
             return UnackedRun { due_ms: due_ms.min(run.due_ms), ..run };
         }
         UnackedRun { deliveries: run.deliveries.saturating_sub(1), due_ms, waits, ..run }
+    }
+
+    /// Gives up the waiting entries that have had their last delivery and have a reason, which only the row keeps.
+    pub(super) fn give_up_doomed(&mut self) {
+        for sequence in self.row.failures.iter().map(|failure| failure.sequence).collect::<Vec<_>>() {
+            if self.is_given_up(sequence) && self.unacked.find(sequence).is_some_and(|run| run.waits) {
+                self.give_up(sequence, sequence + 1, true);
+            }
+        }
     }
 
     /// Marks entries as dead, so that they are not handed out any more. Beyond the limit they are tried

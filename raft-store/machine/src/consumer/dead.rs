@@ -11,9 +11,9 @@ use unibus_proto::row::{ConsumerRow, DeadRow, FailureRow, RoomRow, ShelfRow, Una
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
 
-use super::ConsumerId;
 use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::unacked::end;
+use super::{ConsumerId, settled};
 use crate::key::Key;
 use crate::mutants;
 use crate::rows::{self, Rows};
@@ -151,12 +151,9 @@ fn reason_of<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow) -> String
 
 /// Applies a settlement to the dead letters: an acknowledgement drops them, and a failure has them tried again.
 pub(super) fn settle<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, settlement: &Settlement) {
-    let range = settlement.first_sequence..settlement.first_sequence.saturating_add(settlement.count.max(1).into());
+    let range = settled(settlement);
     match settlement.outcome() {
-        Outcome::Ack => {
-            Shelf::Dead.take(rows, (id, &mut row.dead), range.clone(), usize::MAX);
-            Shelf::Revived.take(rows, (id, &mut row.revived), range, usize::MAX);
-        }
+        Outcome::Ack => drop(remove(rows, id, row, range, usize::MAX)),
         Outcome::Nak => {
             for (sequence, dead) in Shelf::Dead.take(rows, (id, &mut row.dead), range, usize::MAX) {
                 // After a reset, the consumer has yet to reach the later ones.
@@ -184,13 +181,26 @@ pub(super) fn note<R: Rows>(
     }
 }
 
-/// Forgets dead letters that retention has deleted, and counts them as missed unless their time to live was over.
+/// Removes up to `limit` dead letters within `range`, and as many of those that are tried again. Returns their sequences.
+pub(super) fn remove<R: Rows>(
+    rows: &mut R,
+    id: &ConsumerId,
+    row: &mut ConsumerRow,
+    range: Range<u64>,
+    limit: usize,
+) -> Vec<u64> {
+    let dead = Shelf::Dead.take(rows, (id, &mut row.dead), range.clone(), limit);
+    let revived = Shelf::Revived.take(rows, (id, &mut row.revived), range, limit);
+    dead.into_iter().chain(revived).map(|(sequence, _)| sequence).collect()
+}
+
+/// Below feature level 13: forgets dead letters that retention has deleted, and counts them as missed unless their time
+/// to live was over.
 pub(super) fn forget_below<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
-    let mut gone = Shelf::Dead.take(rows, (id, &mut row.dead), 0..room.floor, ROWS_MAX);
-    gone.extend(Shelf::Revived.take(rows, (id, &mut row.revived), 0..room.floor, ROWS_MAX));
+    let gone = remove(rows, id, row, 0..room.floor, ROWS_MAX);
     // The cursor counts those that it has yet to reach.
     let missed_below = room.floor.saturating_sub(room.expired).min(row.next_sequence);
-    row.missed += gone.iter().filter(|(sequence, _)| *sequence < missed_below).count() as u64;
+    row.missed += gone.into_iter().filter(|sequence| *sequence < missed_below).count() as u64;
 }
 
 /// Moves a consumer past the dead letters at its position, which lie ahead of it after a reset. Returns the next dead
@@ -224,8 +234,7 @@ pub(super) fn before_move<R: Rows>(
 
 /// Deletes all that a consumer has set aside.
 pub(super) fn delete_all<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
-    Shelf::Dead.take(rows, (id, &mut row.dead), ALL, usize::MAX);
-    Shelf::Revived.take(rows, (id, &mut row.revived), ALL, usize::MAX);
+    remove(rows, id, row, ALL, usize::MAX);
     for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
         rows::delete(rows, &Shelf::Reasons.key(id, failure.sequence));
     }

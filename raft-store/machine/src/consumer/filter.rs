@@ -10,15 +10,14 @@ use unibus_proto::log::{FilterChange, filter_change::Kind};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{ConsumerRow, FilterRow, RoomRow, SweepRow};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject};
+use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject, RoomRole};
 
 use super::cursor::Cursor;
-use super::settings::{checked, checked_sharing, other_key, with_unset};
-use super::{ConsumerId, changing, delete, save, work_queue};
+use super::settings::{checked, checked_rate, checked_sharing, other_key, with_unset};
+use super::{ConsumerId, changing, create, delete, rate, save, work_queue};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
-use crate::meta::cluster::SKIPPED_JOBS_LEVEL;
 use crate::mutants;
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
@@ -77,6 +76,7 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
     let change = command.change.clone().unwrap_or_default();
     checked(change.settings.unwrap_or_default())?;
     change.sharing.as_ref().map_or(Ok(()), checked_sharing)?;
+    checked_rate(change.rate)?;
     let kind = command.kind();
     match kind {
         Kind::Put => put(step, &id, &command)?,
@@ -93,6 +93,10 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
         row.settings = Some(with_unset(change.settings.unwrap_or_default(), row.settings.unwrap_or_default()));
         row.paused = change.paused.unwrap_or(row.paused);
         row.shared_with = change.sharing.clone().map_or(row.shared_with, |sharing| sharing.users);
+        row.rate = rate::changed(row.rate, change.rate);
+        if step.knows_jobs() {
+            row.joins_queues = change.joins_queues.unwrap_or(row.joins_queues);
+        }
         rows::put(step.rows, &other.key(), &row);
     }
 
@@ -137,6 +141,8 @@ fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -
         from_earliest: command.from_earliest,
         paused: model.paused,
         shared_with: model.shared_with,
+        joins_queues: false,
+        rate: model.rate,
     };
     rows::put(step.rows, &id.key(), &row);
     Ok(())
@@ -147,6 +153,8 @@ fn merged(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChange {
         settings: Some(with_unset(later.settings.unwrap_or_default(), earlier.settings.unwrap_or_default())),
         paused: later.paused.or(earlier.paused),
         sharing: later.sharing.or(earlier.sharing),
+        joins_queues: None,
+        rate: later.rate.or(earlier.rate),
     }
 }
 
@@ -216,7 +224,7 @@ fn sweep_room<R: Rows>(
     // A room that another filter still selects needs the consumer, with its position.
     let is_needed = same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && selects(&other.filter, room));
     if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
-        work_queue::vacate(step, room, &id.name, &row);
+        work_queue::vacate(step, room, id, &row);
         delete(step, id, row);
         retention::remind_of_work(step, (id.room, room));
         leave_out(step, id, room);
@@ -227,13 +235,14 @@ fn sweep_room<R: Rows>(
     let Some(known) = known else { return filter.into_iter().for_each(|filter| give(step, (id, room), filter)) };
 
     let change = sweep.change.clone().unwrap_or_default();
-    let row = ConsumerRow {
+    let mut row = ConsumerRow {
         settings: Some(with_unset(change.settings.unwrap_or_default(), known.settings.unwrap_or_default())),
         paused: change.paused.unwrap_or(known.paused),
         shared_with: change.sharing.map_or_else(|| known.shared_with.clone(), |sharing| sharing.users),
         is_indexed: known.is_indexed || filter.is_some(),
         ..known.clone()
     };
+    rate::change(&mut row, change.rate, step.now());
     if row != known {
         save(step, id, Cursor::in_shard(row, step), room, false);
     }
@@ -278,6 +287,42 @@ pub(crate) fn admit<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &
     }
 }
 
+/// Gives a work queue the consumers that follow their users into it: those of one member, or those of all members in a
+/// room that has just become a work queue. Each begins at its user's membership.
+pub(crate) fn join_queue<R: Rows>(
+    step: &mut Step<'_, R>,
+    (room_id, room): (RoomId, &mut RoomRow),
+    user: Option<&Handle>,
+) {
+    if !room.until_acked {
+        return;
+    }
+    let all = filters(step.rows, user.map(Handle::as_str).as_slice());
+    for (id, filter) in all.into_iter().filter(|(_, filter)| filter.joins_queues) {
+        let id = id.in_room(room_id);
+        let may = access::in_room(step.rows, room_id, room, id.user.as_str());
+        let Some(member) = may.member.filter(|member| member.role() >= RoomRole::Member) else { continue };
+        if rows::exists(step.rows, &id.key()) {
+            continue;
+        }
+        // A user who has the maximum number of consumers here gets no further one.
+        let Ok(new) = create(step, &id, room) else { continue };
+
+        let next_sequence = room.floor.max(member.since_sequence);
+        let mut row = ConsumerRow {
+            settings: filter.settings,
+            next_sequence,
+            paused: filter.paused,
+            key_header: filter.key_header,
+            shared_with: filter.shared_with,
+            rate: filter.rate,
+            ..new
+        };
+        work_queue::note_skipped(step.rows, (room_id, room), &mut row, room.floor..next_sequence);
+        save(step, &id, Cursor::in_shard(row, step), room, false);
+    }
+}
+
 /// Creates the consumer of a filter in a room, if its user may read the room.
 fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
     let may = access::in_room(step.rows, id.room, room, id.user.as_str());
@@ -298,10 +343,11 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
         paused: filter.paused,
         key_header: filter.key_header.clone(),
         shared_with: filter.shared_with.clone(),
+        rate: filter.rate,
         is_indexed: true,
         ..ConsumerRow::default()
     };
-    if !may.manage && step.group.feature_level >= SKIPPED_JOBS_LEVEL {
+    if !may.manage && step.knows_jobs() {
         let skipped = room.floor..row.next_sequence;
         work_queue::note_skipped(step.rows, (id.room, room), &mut row, skipped);
     }
@@ -322,6 +368,8 @@ impl<R: Rows> Machine<R> {
             created_ms: row.created_ms,
             shared_with: row.shared_with,
             from_earliest: row.from_earliest,
+            joins_queues: row.joins_queues,
+            rate: row.rate,
         };
         filters(&self.rows, &names).into_iter().map(describe).collect()
     }

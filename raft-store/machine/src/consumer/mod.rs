@@ -2,10 +2,9 @@
 //! out and none has to remember them. Time is log time: nothing happens when a message becomes due again; the
 //! next fetch finds it. When most clocks were ahead and are set back, a message is due later by as much.
 //!
-//! A message that was given back waits for its next delivery and counts as held by nobody: up to
-//! 1,024 of them do not keep others from being handed out. Entries from before feature level 5 do
-//! not carry this flag (`Settlement::waits`); messages that they give back count as handed out until they
-//! are delivered again.
+//! A message that was given back waits for its next delivery and counts as held by nobody, so it does not keep others
+//! from being handed out. Entries from before feature level 5 do not carry this flag (`Settlement::waits`); messages
+//! that they give back count as handed out until they are delivered again.
 //!
 //! The answer of a fetch may be lost. If the fetch has an id, a retry gets the same entries and the delivery counts
 //! once. If no retry comes, the time runs out, just as when a message crashes its worker. To tell the two apart, a
@@ -16,28 +15,35 @@
 mod check;
 mod cursor;
 mod dead;
+pub(crate) mod deleted;
 mod due;
 pub(crate) mod filter;
 mod in_order;
+mod overflow;
+mod rate;
+mod set_aside;
 mod settings;
 mod unacked;
 mod views;
+mod waiting;
 mod work_queue;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
-use unibus_proto::limits::{BATCH_MESSAGES_MAX, CONSUMERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
-use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, HEADER_NAME_BYTES_MAX};
+use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, RoomRow};
-use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{PutConsumerResponse, Reject, Settlement};
 
 pub(crate) use self::check::check;
 use self::cursor::Cursor;
 pub(crate) use self::due::wake;
-use self::settings::{checked, checked_sharing, other_key, with_unset};
+use self::settings::{checked, checked_rate, checked_sharing, other_key, with_unset};
 pub(crate) use self::work_queue::finished_by_all;
+use crate::backlog;
 use crate::fields::{at_most, invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
@@ -46,6 +52,9 @@ use crate::room::retention::{self, Work};
 use crate::room::{access, closing, is_ephemeral};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
+
+/// Keys that a fetch may bring along from feature level 13 on. Many of the next entries may have to wait.
+pub const KEYS_AHEAD_MAX: usize = 4 * BATCH_MESSAGES_MAX;
 
 /// The identity of a consumer.
 struct ConsumerId {
@@ -115,7 +124,7 @@ fn of_room<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, Co
     in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
-/// Writes a consumer with its dead letters and its place in the index. The caller writes `room` if it has changed.
+/// Writes a consumer with its other rows and its place in the index. The caller writes `room` if it has changed.
 fn save<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -123,9 +132,14 @@ fn save<R: Rows>(
     room: &mut RoomRow,
     has_had_its_turn: bool,
 ) -> ConsumerRow {
+    if cursor.has_overflow {
+        deleted::pass_returned(step.rows, id, &mut cursor);
+        waiting::make_space(step.rows, id, &mut cursor);
+    }
     if cursor.has_shelves {
         dead::put_aside(step.rows, id, &mut cursor);
     }
+    waiting::restore_order(step.rows, id, &mut cursor);
     let mut row = cursor.into_row();
     due::update(step, id, &mut row, room, has_had_its_turn);
     rows::put(step.rows, &id.key(), &row);
@@ -135,6 +149,8 @@ fn save<R: Rows>(
 fn delete<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut row: ConsumerRow) {
     dead::delete_all(step.rows, id, &mut row);
     due::remove(step.rows, id, &row);
+    let mut cursor = Cursor::in_shard(row, step);
+    waiting::remove(step.rows, id, &mut cursor, Some(0..u64::MAX), usize::MAX);
     rows::delete(step.rows, &id.key());
 }
 
@@ -175,6 +191,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         require(is_same, || other_key(&id.name, key_header, &put.key_header))?;
     }
     put.sharing.as_ref().map_or(Ok(()), checked_sharing)?;
+    checked_rate(put.rate)?;
 
     let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
     let moved_from = known.as_ref().filter(|_| put.moves).map(|row| row.next_sequence);
@@ -190,6 +207,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     if let Some(first) = first_skipped {
         // A move backwards takes a skip back.
         row.skipped_to = row.skipped_to.min(next_sequence);
+        set_aside::take_back(&mut row, next_sequence);
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
@@ -197,12 +215,15 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     row.settings = Some(settings);
     row.paused = put.paused.unwrap_or(row.paused);
     row.shared_with = put.sharing.map_or(row.shared_with, |sharing| sharing.users);
+    rate::change(&mut row, put.rate, step.now());
     let mut cursor = Cursor::in_shard(row, step);
     if moved_from.is_some() {
         if cursor.has_shelves {
             dead::put_aside(step.rows, &id, &mut cursor);
             dead::before_move(step.rows, &id, &mut cursor.row, next_sequence, put.clears);
         }
+        let first_dropped = if put.clears { 0 } else { next_sequence };
+        waiting::remove(step.rows, &id, &mut cursor, Some(first_dropped..u64::MAX), usize::MAX);
         cursor.move_to(next_sequence, put.clears);
     }
 
@@ -216,7 +237,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         rows::put(step.rows, &id.key(), &row);
         row
     });
-    let consumer = Some(views::describe(step.rows, &step.group, &id, row));
+    let consumer = Some(views::describe(step.rows, &id, Cursor::in_shard(row, step)));
     Ok(CommandReply::Consumer(PutConsumerResponse { consumer, created, moved_from }))
 }
 
@@ -246,7 +267,7 @@ pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -
             // Its rows are being deleted.
             Some(_) if step.knows_work_queues() && closing::is_closed(room) => {}
             Some(row) => {
-                work_queue::vacate(step, room, &id.name, &row);
+                work_queue::vacate(step, room, &id, &row);
                 delete(step, &id, row);
                 filter::leave_out(step, &id, room);
             }
@@ -261,18 +282,33 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
     let id = ConsumerId::of(fetch.consumer.as_ref())?;
     let room = id.room(step.rows)?;
     let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::in_shard(id.row(step.rows)?, step) };
-    let mut reply = FetchReply { until_ms: cursor.until_ms(), ..FetchReply::default() };
+    cursor.is_confirmed = fetch.confirmed;
     if cursor.row.paused {
-        return Ok(CommandReply::Fetched(reply));
+        return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.until_ms(), ..FetchReply::default() }));
     }
     let keys = fetch.keys.clone().unwrap_or_default();
-    at_most(keys.hashes.len(), BATCH_MESSAGES_MAX, "keys")?;
+    at_most(keys.hashes.len(), if step.knows_jobs() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX }, "keys")?;
 
     let before = cursor.clone();
-    dead::forget_below(step.rows, &id, &mut cursor.row, &room);
-    cursor.forget_below(&room);
+    if step.knows_jobs() {
+        deleted::pass_floor(step, &id, &mut cursor, &room);
+    } else {
+        dead::forget_below(step.rows, &id, &mut cursor.row, &room);
+        cursor.forget_below(&room);
+    }
     cursor.new_end = dead::skip(step.rows, &id, &mut cursor.row);
-    cursor.fetch(fetch.count_max, &room, &keys, &mut reply);
+
+    let mut runs = cursor.repeat();
+    if runs.is_empty() {
+        let count_max = rate::allowance(&cursor.row, cursor.now).min(fetch.count_max.into());
+        runs = waiting::hand_out(step.rows, &id, &mut cursor, count_max, &room, &keys);
+        if cursor.row.rate.is_some() {
+            let sequences = |run: &HandedOut| run.first_sequence..run.first_sequence + u64::from(run.count);
+            let jobs = runs.iter().map(|run| backlog::jobs_in(step.rows, (id.room, &room), sequences(run))).sum();
+            rate::charge(&mut cursor.row, jobs, cursor.now);
+        }
+    }
+    let reply = cursor.reply(runs);
     if cursor != before || cursor.row.is_indexed {
         changing(step, (id.room, &room), |step, room| save(step, &id, cursor, room, true));
     }
@@ -293,56 +329,50 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
 
     let finished = finished_below(&row);
     let mut cursor = Cursor { fetch_id: ack.fetch_id, ..Cursor::in_shard(row, step) };
+    if ack.long_delays {
+        cursor.delay_ms_max = DELAY_MS_MAX;
+    }
     cursor.renew();
+    let in_hand = cursor.unacked.in_hand();
     ack.settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
+    if ack.unreadable {
+        rate::refund(&mut cursor.row, in_hand.saturating_sub(cursor.unacked.in_hand()).into());
+    }
+
+    // Rows change only now that nothing can be refused any more.
+    waiting::settle(step.rows, &id, &mut cursor, &ack.settlements)?;
     ack.reasons.iter().for_each(|reason| cursor.note(reason));
-    // Only now that nothing can be refused any more.
     ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
     ack.reasons.iter().for_each(|reason| dead::note(step.rows, &id, &cursor, reason));
-    dead::forget_below(step.rows, &id, &mut cursor.row, &room);
-    for settlement in ack.settlements.iter().filter(|_| ack.keeps_skipped) {
-        let end =
-            settlement.first_sequence.saturating_add(settlement.count.max(1).into()).min(cursor.row.next_sequence);
-        work_queue::note_skipped(
-            step.rows,
-            (id.room, &room),
-            &mut cursor.row,
-            settlement.first_sequence.max(finished)..end,
-        );
+    ack.set_aside.iter().for_each(|range| set_aside::apply(step, &id, &mut cursor, &room, range));
+    if step.knows_jobs() {
+        deleted::pass_floor(step, &id, &mut cursor, &room);
+    } else {
+        dead::forget_below(step.rows, &id, &mut cursor.row, &room);
     }
-    save_settled(step, &id, cursor, &room, finished);
+    for range in ack.settlements.iter().filter(|_| ack.keeps_skipped).map(settled) {
+        let skipped = range.start.max(finished)..range.end.min(cursor.row.next_sequence);
+        work_queue::note_skipped(step.rows, (id.room, &room), &mut cursor.row, skipped);
+    }
+    changing(step, (id.room, &room), |step, room| save_settled(step, &id, cursor, room, finished));
     Ok(done())
 }
 
-/// Keeps an erased message from holding up the room's consumers: it is no dead letter, and its retry is due at once. A
-/// worker that has the message keeps it, so that the next one with its key is not handed out early.
-pub(crate) fn pass_erased<R: Rows>(step: &mut Step<'_, R>, room: RoomId, sequence: u64) {
-    let dropped = Settlement { first_sequence: sequence, outcome: Outcome::Ack.into(), ..Settlement::default() };
-    for (id, row) in of_room(step.rows, room, usize::MAX) {
-        let finished = finished_below(&row);
-        let mut cursor = Cursor::in_shard(row, step);
-        let before = cursor.clone();
-        cursor.hasten(sequence, sequence + 1);
-        dead::settle(step.rows, &id, &mut cursor.row, &dropped);
-        if cursor != before {
-            let room: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a consumer has its room");
-            save_settled(step, &id, cursor, &room, finished);
-        }
-    }
+/// The entries that a settlement is about.
+fn settled(settlement: &Settlement) -> Range<u64> {
+    settlement.first_sequence..settlement.first_sequence.saturating_add(settlement.count.max(1).into())
 }
 
 /// Saves a consumer that had finished the entries below `finished`, and tells retention if it has got further.
-fn save_settled<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, cursor: Cursor, room: &RoomRow, finished: u64) {
-    changing(step, (id.room, room), |step, room| {
-        if finished_below(&save(step, id, cursor, room, false)) > finished {
-            retention::remind_of_work(step, (id.room, room));
-        }
-    });
+fn save_settled<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, cursor: Cursor, room: &mut RoomRow, finished: u64) {
+    if finished_below(&save(step, id, cursor, room, false)) > finished {
+        retention::remind_of_work(step, (id.room, room));
+    }
 }
 
 /// Deletes the consumers of a removed room as far as this entry may, and returns true if none is left.
 pub(crate) fn tidy<R: Rows>(rows: &mut R, room: RoomId, work: &mut Work) -> bool {
-    if ![ordinal::SET_ASIDE, ordinal::LEFT_OUT]
+    if ![ordinal::SET_ASIDE, ordinal::OVERFLOW, ordinal::LEFT_OUT]
         .into_iter()
         .all(|kind| work.delete(rows, key::range_of_room(kind, room)))
     {
@@ -356,6 +386,11 @@ pub(crate) fn tidy<R: Rows>(rows: &mut R, room: RoomId, work: &mut Work) -> bool
 
 /// The first entry that a consumer still needs: dead ones may be tried again.
 fn finished_below(row: &ConsumerRow) -> u64 {
-    let in_row = row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence);
-    [row.dead, row.revived].into_iter().flatten().map(|shelf| shelf.first_sequence).fold(in_row, u64::min)
+    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_outside(row))
+}
+
+/// The first entry that a consumer keeps outside its row; `u64::MAX` if there is none.
+fn first_outside(row: &ConsumerRow) -> u64 {
+    let on_shelves = [row.dead, row.revived].into_iter().flatten().map(|shelf| shelf.first_sequence);
+    on_shelves.chain(row.overflow.map(|summary| summary.first_sequence)).min().unwrap_or(u64::MAX)
 }

@@ -4,7 +4,7 @@ use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{
     ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, DELIVERIES_MAX, RETRY_MS_MAX, SHARED_WITH_MAX, UNACKED_MAX,
 };
-use unibus_proto::v1::{ConsumerSettings, Reject, Sharing};
+use unibus_proto::v1::{ConsumerSettings, Rate, Reject, Sharing};
 
 use crate::fields::{at_most, invalid, parse, require};
 
@@ -52,4 +52,8 @@ pub(super) fn checked(settings: ConsumerSettings) -> Result<ConsumerSettings, Re
 pub(super) fn checked_sharing(sharing: &Sharing) -> Result<(), Reject> {
     at_most(sharing.users.len(), SHARED_WITH_MAX, "users who share a consumer")?;
     sharing.users.iter().try_for_each(|user| parse::<Handle>(user).map(drop))
+}
+
+pub(super) fn checked_rate(rate: Option<Rate>) -> Result<(), Reject> {
+    rate.unwrap_or_default().check().map_err(invalid)
 }

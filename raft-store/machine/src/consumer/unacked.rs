@@ -1,6 +1,8 @@
 //! Entries that a consumer has handed out and that nobody has acknowledged, as ascending runs of entries in
 //! the same state. Acknowledgements mostly come in order, so there are few runs.
 
+use std::ops::Range;
+
 use unibus_proto::row::UnackedRun;
 
 /// The runs, ascending and without overlap.
@@ -19,6 +21,15 @@ pub(crate) fn is_queued(run: &UnackedRun) -> bool {
 /// One past a run's last entry.
 pub(crate) fn end(run: &UnackedRun) -> u64 {
     run.first_sequence + u64::from(run.count)
+}
+
+pub(crate) fn sequences(run: &UnackedRun) -> Range<u64> {
+    run.first_sequence..end(run)
+}
+
+/// The number of runs into which settlements can split a run.
+pub(crate) fn places(run: &UnackedRun) -> u32 {
+    if is_queued(run) { 1 } else { run.count }
 }
 
 /// The part of a run that lies within `from..to`.
@@ -58,7 +69,7 @@ impl Unacked {
 
     /// Like [`waiting`](Self::waiting), but a run that waits only for its key counts as one.
     pub fn waiting_places(&self) -> u32 {
-        self.0.iter().filter(|run| run.waits).map(|run| if is_queued(run) { 1 } else { run.count }).sum()
+        self.0.iter().filter(|run| run.waits).map(places).sum()
     }
 
     /// The number of entries that a worker holds, or held until its time ran out.
@@ -84,11 +95,16 @@ impl Unacked {
         }
     }
 
-    /// Like [`take`](Self::take), but leaves the entries that wait only for their key.
-    pub fn take_unqueued(&mut self, from: u64, to: u64) -> Vec<UnackedRun> {
-        let mut taken = self.take(from, to);
-        taken.extract_if(.., |run| is_queued(run)).for_each(|run| self.put(run));
+    /// Like [`take`](Self::take), but leaves the entries that are not `wanted`.
+    pub fn take_if(&mut self, range: Range<u64>, wanted: impl Fn(&UnackedRun) -> bool) -> Vec<UnackedRun> {
+        let mut taken = self.take(range.start, range.end);
+        taken.extract_if(.., |run| !wanted(run)).for_each(|run| self.put(run));
         taken
+    }
+
+    /// The runs that `other` lacks, or has in another state.
+    pub fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a UnackedRun> {
+        self.0.iter().filter(|run| other.find(run.first_sequence) != Some(run))
     }
 
     /// Adds a run of entries that are in no other run.

@@ -2,52 +2,56 @@
 
 use bytes::Bytes;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX};
-use unibus_proto::row::{ConsumerRow, GroupRow, RoomRow, UnackedRun};
+use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, MISSED_REPORTED_FOR};
+use unibus_proto::row::{ConsumerRow, RoomRow, UnackedRun};
 use unibus_proto::v1::explain_delivery_response::State;
 use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
 
 use super::cursor::Cursor;
 use super::dead::{self, Shelf};
+use super::overflow::Overflow;
 use super::unacked::{end, is_queued};
-use super::{ConsumerId, in_range};
+use super::{ConsumerId, in_range, set_aside};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::key::{self, Key, ordinal};
-use crate::meta::cluster::WORK_QUEUES_LEVEL;
 use crate::rows::{self, Rows};
 
 /// Dead entries that a description lists.
 const DEAD_SHOWN_MAX: usize = 100;
 
 /// A consumer as its user sees it. Dead letters that retention has deleted count as missed, although the consumer
-/// forgets them only with its next commands.
-pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row: ConsumerRow) -> Consumer {
+/// may not have settled them yet.
+pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Consumer {
+    let row = ConsumerRow { unacked: cursor.unacked.runs().to_vec(), ..cursor.row.clone() };
     let has_dead = row.dead.is_some() || row.unacked.iter().any(|run| run.dead);
-    let room: RoomRow = has_dead.then(|| rows::get(rows, &Key::Room(id.room))).flatten().unwrap_or_default();
+    let needs_room = has_dead || row.rate.is_some() || !row.set_aside.is_empty();
+    let room: RoomRow = needs_room.then(|| rows::get(rows, &Key::Room(id.room))).flatten().unwrap_or_default();
     let deleted = dead::list(rows, id, &row, 0..room.floor, usize::MAX);
     let missed = deleted.iter().filter(|dead| dead.sequence < room.floor.saturating_sub(room.expired)).count();
     let shown = dead::list(rows, id, &row, room.floor..u64::MAX, DEAD_SHOWN_MAX);
 
-    let cursor = Cursor::of(row, 0);
-    let runs = cursor.unacked.runs();
-    let revived = dead::count(cursor.row.revived);
+    let waiting = cursor.waiting() + dead::count(row.revived);
     // Entries that wait only for their key have a nominal due time, which counts only if no retry is planned.
-    let next_retry = runs.iter().filter(|run| run.waits).min_by_key(|run| (is_queued(run), run.due_ms));
-    let unfinished = runs.iter().find(|run| !run.dead).map_or(cursor.row.next_sequence, |run| run.first_sequence);
+    let in_row = row.unacked.iter().filter(|run| run.waits).map(|run| (is_queued(run), run.due_ms));
+    let next_retry = in_row.chain(row.overflow.map(|summary| (summary.due_ms == 0, summary.due_ms))).min();
     Consumer {
         name: id.name.to_string(),
         next_sequence: cursor.row.next_sequence,
-        acked_to: cursor.row.revived.map_or(unfinished, |shelf| shelf.first_sequence.min(unfinished)),
-        unacked: cursor.unacked.count(false) + revived,
+        acked_to: cursor.acked_to(),
+        unacked: cursor.unacked.in_hand() + waiting,
         dead: cursor.unacked.count(true) + dead::count(cursor.row.dead) - deleted.len() as u32,
         dead_sequences: shown.iter().map(|dead| dead.sequence).collect(),
-        dead_max: if group.feature_level >= WORK_QUEUES_LEVEL { DEAD_LETTERS_MAX } else { DEAD_MAX },
+        dead_max: if cursor.has_shelves { DEAD_LETTERS_MAX } else { DEAD_MAX },
         missed: cursor.row.missed + missed as u64,
         created_ms: cursor.row.created_ms,
         settings: Some(cursor.settings),
-        waiting: cursor.unacked.waiting() + revived,
-        retry_at_ms: next_retry.map_or(0, |run| run.due_ms.max(cursor.row.created_ms)),
+        waiting,
+        retry_at_ms: next_retry.map_or(0, |(_, due_ms)| due_ms.max(row.created_ms)),
+        rate: row.rate,
+        throttled: row.rate.is_some() && !row.paused && has_due_jobs(rows, id, &cursor, &room),
+        set_aside: set_aside::count(rows, (id.room, &room), &row),
+        missed_ms: row.missed_ms,
         paused: cursor.row.paused,
         key_header: cursor.row.key_header,
         shared_with: cursor.row.shared_with,
@@ -55,13 +59,22 @@ pub(super) fn describe<R: Rows>(rows: &R, group: &GroupRow, id: &ConsumerId, row
     }
 }
 
+/// Returns whether a consumer has jobs to hand out. Other entries, such as roster events, wake no worker of a filter.
+fn has_due_jobs<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> bool {
+    let has_new = backlog::jobs_from(rows, (id.room, room), cursor.row.next_sequence) > 0;
+    cursor.work_ms(has_new) <= cursor.now
+}
+
 /// The number of messages that a consumer has yet to reach and will deliver.
 fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
     let from = row.next_sequence.max(room.floor);
-    // After a reset, dead letters lie ahead. One page of them is read, so that the cost has a bound.
+    // After a reset, dead letters lie ahead. Below feature level 13 they include expired ones; one page is checked for those.
     let ahead = Shelf::Dead.find(rows, (id, row.dead), from..u64::MAX, DEAD_MAX as usize);
-    let dead = ahead.iter().filter(|(sequence, _)| !backlog::is_marked(rows, id.room, *sequence)).count();
+    let expired = ahead.iter().filter(|(sequence, _)| backlog::is_marked(rows, id.room, *sequence)).count();
+    let behind = || Shelf::Dead.find(rows, (id, row.dead), 0..from, usize::MAX).len();
+    let all = if ahead.len() < DEAD_MAX as usize { ahead.len() } else { dead::count(row.dead) as usize - behind() };
+    let dead = all - expired;
     backlog::jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
 }
 
@@ -77,8 +90,11 @@ impl<R: Rows> Machine<R> {
         let group = self.group_row();
         let describe = |(id, row): (ConsumerId, _)| {
             let undelivered = undelivered(&self.rows, &id, &row);
-            let consumer =
-                Consumer { user: id.user.to_string(), undelivered, ..describe(&self.rows, &group, &id, row) };
+            let consumer = Consumer {
+                user: id.user.to_string(),
+                undelivered,
+                ..describe(&self.rows, &id, Cursor::new(row, &group, self.limits))
+            };
             (id, consumer)
         };
         in_range(&self.rows, range, limit).into_iter().map(describe).collect()
@@ -146,6 +162,8 @@ impl<R: Rows> Machine<R> {
         let only = sequence..sequence.saturating_add(1);
         let mut answer = ExplainDeliveryResponse::default();
         let run = row.unacked.iter().find(|run| (run.first_sequence..end(run)).contains(&sequence));
+        let mut overflow = Overflow::new(&id, row.overflow);
+        let run = run.copied().or_else(|| overflow.find(&self.rows, sequence));
         let state = if sequence < room.floor {
             State::Deleted
         } else if let Some(dead) = dead::list(&self.rows, &id, &row, only.clone(), 1).pop() {
@@ -156,7 +174,9 @@ impl<R: Rows> Machine<R> {
             answer.deliveries = run.deliveries;
             answer.due_ms = run.due_ms.max(row.created_ms);
             let has_key = |other: &&UnackedRun| run.key != 0 && other.key == run.key && !other.dead;
-            let first_of_key = row.unacked.iter().find(has_key).map(|first| first.first_sequence);
+            let in_overflow = overflow.first_runs(&self.rows, run.key);
+            let first_of_key =
+                row.unacked.iter().chain(&in_overflow).filter(has_key).map(|run| run.first_sequence).min();
             match first_of_key.filter(|first| *first < sequence) {
                 _ if !run.waits => State::Held,
                 Some(first) => {
@@ -168,12 +188,13 @@ impl<R: Rows> Machine<R> {
         } else if !Shelf::Revived.find(&self.rows, (&id, row.revived), only, 1).is_empty() {
             State::Waiting
         } else if sequence < row.next_sequence {
+            answer.set_aside = row.set_aside.iter().any(|range| (range.start..range.end).contains(&sequence));
             State::Done
         } else {
             State::New
         };
         answer.set_state(state);
-        answer.consumer = Some(describe(&self.rows, &self.group_row(), &id, row));
+        answer.consumer = Some(describe(&self.rows, &id, Cursor::new(row, &self.group_row(), self.limits)));
         Some(answer)
     }
 
@@ -183,6 +204,18 @@ impl<R: Rows> Machine<R> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let next = row.next_sequence.max(self.room(room)?.floor);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
+    }
+
+    /// Returns whether more entries of a consumer wait than its row holds (shard).
+    pub fn consumer_overflows(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
+        self.consumer_row(room, user, name).is_some_and(|(_, row)| row.overflow.is_some())
+    }
+
+    /// The number of jobs that a consumer has missed, if retention has added to it recently (shard).
+    pub fn recently_missed(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), now_ms: u64) -> Option<u64> {
+        let (_, row) = self.consumer_row(room, user, name)?;
+        let age_ms = now_ms.saturating_sub(row.missed_ms);
+        (row.missed_ms > 0 && u128::from(age_ms) < MISSED_REPORTED_FOR.as_millis()).then_some(row.missed)
     }
 
     /// The log time from which a consumer has something to hand out, as the room is now (shard). 0 if it has
@@ -199,8 +232,7 @@ impl<R: Rows> Machine<R> {
         if !row.paused && row.unacked.iter().any(|run| run.waits && run.key != 0 && run.first_sequence < room.floor) {
             return Some(0);
         }
-        let due_ms =
-            Cursor { fetch_id, waiting_max: self.limits.waiting, ..Cursor::of(row, self.log_time()) }.ready_ms(&room);
+        let due_ms = Cursor { fetch_id, ..Cursor::new(row, &self.group_row(), self.limits) }.ready_ms(&room);
         Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 }

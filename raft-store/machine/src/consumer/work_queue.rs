@@ -8,12 +8,12 @@
 
 use std::ops::Range;
 
-use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::row::{ConsumerRow, RoomRow, Vacancy};
 
-use super::{finished_below, of_room};
-use crate::backlog::jobs_from;
+use super::{ConsumerId, finished_below, of_room};
+use crate::backlog::jobs_in;
 use crate::mutants;
 use crate::room::{access, retention};
 use crate::rows::{self, Rows};
@@ -23,15 +23,22 @@ use crate::step::Step;
 const VACANCIES_MAX: usize = 32;
 
 /// Keeps the unfinished jobs of a consumer that is being removed.
-pub(super) fn vacate<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, name: &ConsumerName, row: &ConsumerRow) {
+pub(super) fn vacate<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, id: &ConsumerId, row: &ConsumerRow) {
     if !room.until_acked || !step.knows_work_queues() {
         return;
     }
     if room.vacancies.len() == VACANCIES_MAX {
-        room.vacancies.remove(0);
+        let oldest = room.vacancies.remove(0);
+        if step.knows_jobs() {
+            // The next one stands for both, and so has no successor. Otherwise any reader could push out a vacancy.
+            let next = &mut room.vacancies[0];
+            next.sequence = next.sequence.min(oldest.sequence);
+            next.name.clear();
+        }
     }
     let sequence = released_below(row, room.floor);
-    room.vacancies.push(Vacancy { name: name.to_string(), sequence, since_ms: step.now() });
+    let user = if step.knows_jobs() { id.user.to_string() } else { String::new() };
+    room.vacancies.push(Vacancy { user, name: id.name.to_string(), sequence, since_ms: step.now() });
 }
 
 /// Records entries that a user who may not purge has made a consumer skip. Any room may become a work queue later.
@@ -41,8 +48,7 @@ pub(super) fn note_skipped<R: Rows>(
     row: &mut ConsumerRow,
     skipped: Range<u64>,
 ) {
-    let has_jobs =
-        |range: &Range<u64>| jobs_from(rows, (id, room), range.start) > jobs_from(rows, (id, room), range.end);
+    let has_jobs = |range: &Range<u64>| jobs_in(rows, (id, room), range.clone()) > 0;
     let kept = [row.skipped_from..row.skipped_to, skipped].into_iter().filter(has_jobs);
     let kept = kept.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end)).unwrap_or_default();
     row.skipped_from = kept.start;
@@ -69,7 +75,9 @@ pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): 
     let mut vacancies = std::mem::take(&mut room.vacancies);
     for (id, mut row) in of_room(step.rows, room_id, usize::MAX) {
         let takes_over = |vacancy: &Vacancy| {
-            vacancy.name == id.name.as_str() && row.created_ms >= vacancy.since_ms && row.skipped_to <= vacancy.sequence
+            let is_same =
+                vacancy.name == id.name.as_str() && (vacancy.user.is_empty() || vacancy.user == id.user.as_str());
+            is_same && row.created_ms >= vacancy.since_ms && row.skipped_to <= vacancy.sequence
         };
         vacancies.retain(|vacancy| !takes_over(vacancy));
         let may_read = access::in_room(step.rows, room_id, room, id.user.as_str()).subscribe;

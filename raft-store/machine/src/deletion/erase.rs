@@ -44,8 +44,9 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
         reject(ErrorCode::Overloaded, message)
     })?;
 
-    backlog::exclude(step, (id, &room), sequence..sequence + 1);
-    consumer::pass_erased(step, id, sequence);
+    let erased = sequence..sequence + 1;
+    backlog::exclude(step, (id, &room), erased.clone());
+    consumer::deleted::settle_marked(step, id, &[erased]);
     let wipe = wipe::begin_next(step);
     rows::put(step.rows, &key, &ErasingRow { wipe });
     step.group.wipes.get_or_insert_default().erasing += 1;

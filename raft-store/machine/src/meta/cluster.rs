@@ -26,14 +26,21 @@ use crate::step::{CommandReply, Step, done};
 /// invitations, and signed rooms. 12: keys, locks and schedules. 13: work queues keep skipped jobs, ids for batches
 /// and schedules, and checks of replies and of the rosters of letters.
 pub const FEATURE_LEVEL: u32 = 13;
-/// The feature level from which a work queue keeps the jobs that a consumer skips without the right to purge.
-pub const SKIPPED_JOBS_LEVEL: u32 = 13;
+/// The feature level from which no job holds up the others, consumers have rates, and a work queue keeps the jobs that a
+/// consumer skips without the right to purge.
+pub const JOBS_LEVEL: u32 = 13;
 /// The feature level of ids for batches and schedules, and of the digests, aliases and lookups of ids.
 pub const BATCH_IDS_LEVEL: u32 = 13;
 /// The feature level from which a reply to a message that a restore has lost is refused.
 pub const REPLIES_LEVEL: u32 = 13;
 /// The feature level from which a message is refused if its letters were sent before a member joined.
 pub(crate) const LETTER_ROSTERS_LEVEL: u32 = 13;
+/// The feature level from which the held locks of a removed room are paused in the next room with its subject.
+pub(crate) const ORPHANED_LOCKS_LEVEL: u32 = 13;
+/// The feature level from which repeating schedules follow clocks that are set back.
+pub(crate) const REWINDS_LEVEL: u32 = 13;
+/// The feature level of quotas, and of purges by the admins of the cluster.
+pub const QUOTAS_LEVEL: u32 = 13;
 /// The feature level of keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 /// The feature level of guests, who write to an encrypted room with a publish grant.

@@ -117,6 +117,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
             row.admins += u32::from(role == RoomRole::Admin);
             put_member(step, room, user.clone(), role, &fingerprint, sequence);
             filter::admit(step, (room, &mut row), Some(&user));
+            filter::join_queue(step, (room, &mut row), Some(&user));
         }
         RosterEffect::End { user, was } => {
             row.members -= 1;
@@ -127,14 +128,21 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
         }
         RosterEffect::Role { user, was, role } => {
             row.admins = row.admins + u32::from(role == RoomRole::Admin) - u32::from(was == RoomRole::Admin);
-            put_role(step, room, user, role);
+            put_role(step, room, user.clone(), role);
+            if was == RoomRole::Reader {
+                filter::join_queue(step, (room, &mut row), Some(&user));
+            }
         }
         RosterEffect::Policy { policy, until_acked } => {
+            let was_queue = row.until_acked;
             row.policy = Some(policy);
             row.until_acked = until_acked.unwrap_or(row.until_acked);
             row.keyrings = keyrings.unwrap_or(row.keyrings);
             row.guests = guests.unwrap_or(row.guests);
             row.epoch += 1;
+            if !was_queue {
+                filter::join_queue(step, (room, &mut row), None);
+            }
         }
         RosterEffect::Close => closing::close(step, room, &mut row),
     }
@@ -164,7 +172,7 @@ fn append_event<R: Rows>(
 /// Applies retention to the room and writes its row.
 pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut row: RoomRow) {
     let mut work = retention::Work::default();
-    retention::enforce(step, (room, &mut row), &mut work);
+    retention::enforce_and_settle(step, (room, &mut row), &mut work);
     rows::put(step.rows, &Key::Room(room), &row);
     work.finish(step);
 }

@@ -211,6 +211,24 @@ fn close_newest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
 
 /// Raises a room's floor as far as its policy demands, and schedules the next check.
 pub(crate) fn enforce<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
+    raise_floor(step, (id, room), work);
+    remind_if_unsettled(step, (id, room));
+}
+
+/// Like [`enforce`], but does not leave the room's consumers to the next tick.
+pub(crate) fn enforce_and_settle<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
+    raise_floor(step, (id, room), work);
+    consumer::deleted::settle_floor(step, (id, room), work);
+    remind_if_unsettled(step, (id, room));
+}
+
+fn remind_if_unsettled<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+    if room.unsettled.is_some() {
+        remind(step, (id, room), step.aged_ms());
+    }
+}
+
+fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
     let policy = policy(room);
     let keeps_all = policy == RoomRetention::default() && oldest(room).is_none_or(|span| span.expires_ms == 0);
     if keeps_all && room.purged_below <= room.floor && !closing::is_closed(room) {
@@ -228,6 +246,7 @@ pub(crate) fn enforce<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut
         *work.released.entry(span.segment).or_default() += floor - room.floor;
         room.size_bytes = room.size_bytes.saturating_sub(bytes_below(&span, floor) - bytes_below(&span, room.floor));
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
+        consumer::deleted::note_floor(step, (id, room), floor, is_expired);
         let pages = backlog::forget(step.rows, (id, room), floor);
         room.floor = floor;
         if floor == end(&span) {
@@ -323,7 +342,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
             let finished = consumer::finished_by_all(step, (id, &mut room)).unwrap_or_default();
             room.purged_below = room.purged_below.max(finished);
         }
-        enforce(step, (id, &mut room), &mut work);
+        enforce_and_settle(step, (id, &mut room), &mut work);
         rows::put(step.rows, &Key::Room(id), &room);
     }
     work.finish(step);

@@ -16,6 +16,8 @@
 //! | 11 | PendingAccess: principal | empty: some shard has not been told yet | meta |
 //! | 12 | Audit: sequence | `AuditRow`: an admin's command | meta |
 //! | 13 | Invitation: handle | `StoredInvitation` | meta |
+//! | 14 | Quotas | `Quotas`; none until one is set | meta |
+//! | 15 | RoomCount: handle | `RoomCountRow`: the rooms that the user has created | meta |
 //! | 16 | Room: room id | `RoomRow` | shard |
 //! | 17 | Member: room id, handle | `MemberRow` | shard |
 //! | 18 | Roster: room id, height | `RosterRow` | shard |
@@ -38,7 +40,7 @@
 //! | 35 | EpochBump: room id, epoch | `EpochBump`: an epoch that began without a roster event | shard |
 //! | 36 | Revocation: handle | `RevocationRow`: some room has not followed it yet | shard |
 //! | 37 | Consumer: room id, handle, 0, name | `ConsumerRow` | shard |
-//! | 38 | PendingRemoval: room id | empty: removed, and the directory may still have it | shard |
+//! | 38 | PendingRemoval: room id | `LocksOrphaned` or empty: removed, and the directory may still have it | shard |
 //! | 39 | Keyring: room id, keyring id | `KeyringRow` | shard |
 //! | 40 | Wrap: room id, keyring id, reading device, giving device | `WrapRow` | shard |
 //! | 41 | Ticket: room id, keyring id, session id | `TicketRow` | shard |
@@ -55,13 +57,16 @@
 //! | 52 | WorkDue: handle, 0, name, 0, time, room id | empty: the room has work for the consumer from then on | shard |
 //! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
 //! | 54 | Erasing: room id, sequence | `ErasingRow`: an erased message that waits for its wipe | shard |
+//! | 55 | Overflow: room id, handle, 0, name, 0, table, key or time, page | `OverflowPageRow`, or empty in its two indexes | shard |
 //! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
 //! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
 //! | 70 | RoomState: room id | `RoomStateRow` | shard |
 //! | 71 | Entry: room id, kind, name | `StateEntry`: a key, a lock or a schedule | shard |
 //! | 72 | Change: room id, revision | `ChangesRow`: changes that are kept for watchers | shard |
 //! | 73 | StateWriter: room id, writer | `StateWriterRow` | shard |
-//! | 74 | StateDue: clock, time, room id, kind, name | empty: a deadline of an entry, a writer or the changes | shard |
+//! | 74 | StateDue: clock, time, room id, kind, name | empty: a deadline of state; see `state/due.rs` | shard |
+//! | 75 | LockPauses: subject | `LockPausesRow`: the locks that were held in its removed rooms | shard |
+//! | 76 | Fired: room id, name | `FiredRow`: the occurrences that a repeating schedule has fired | shard |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -97,6 +102,10 @@ pub enum Key<'a> {
     Audit(u64),
     /// The invitation of a handle.
     Invitation(&'a str),
+    /// The cluster's quotas.
+    Quotas,
+    /// The number of rooms that a user has created.
+    RoomCount(&'a str),
     /// A room.
     Room(RoomId),
     /// A member of a room.
@@ -175,6 +184,8 @@ pub enum Key<'a> {
     LeftOut(RoomId, &'a str, &'a str),
     /// An erased message whose content may still be in its segment.
     Erasing(RoomId, u64),
+    /// A page of a consumer's waiting entries or an index of those pages, by the table, the indexed value and the page.
+    Overflow(RoomId, &'a str, &'a str, u8, u64, u64),
     /// A page of the entries that consumers skip.
     SkipPage(RoomId, u64),
     /// The messages of a page that have a time to live, by the time at which the first one expires.
@@ -189,6 +200,10 @@ pub enum Key<'a> {
     StateWriter(RoomId, &'a str),
     /// A deadline of a room's state, by its clock and time, and by the kind and name of the thing that is due.
     StateDue(u8, u64, RoomId, u8, &'a str),
+    /// The paused locks of a subject.
+    LockPauses(&'a str),
+    /// The occurrences that a repeating schedule has fired.
+    Fired(RoomId, &'a str),
 }
 
 /// The first byte of each kind of key.
@@ -207,6 +222,8 @@ pub mod ordinal {
     pub const PENDING_ACCESS: u8 = 11;
     pub const AUDIT: u8 = 12;
     pub const INVITATION: u8 = 13;
+    pub const QUOTAS: u8 = 14;
+    pub const ROOM_COUNT: u8 = 15;
     pub const ROOM: u8 = 16;
     pub const MEMBER: u8 = 17;
     pub const ROSTER: u8 = 18;
@@ -246,6 +263,7 @@ pub mod ordinal {
     pub const WORK_DUE: u8 = 52;
     pub const LEFT_OUT: u8 = 53;
     pub const ERASING: u8 = 54;
+    pub const OVERFLOW: u8 = 55;
     pub const SKIP_PAGE: u8 = 60;
     pub const EXPIRING: u8 = 61;
     pub const ROOM_STATE: u8 = 70;
@@ -253,6 +271,8 @@ pub mod ordinal {
     pub const CHANGE: u8 = 72;
     pub const STATE_WRITER: u8 = 73;
     pub const STATE_DUE: u8 = 74;
+    pub const LOCK_PAUSES: u8 = 75;
+    pub const FIRED: u8 = 76;
 }
 
 impl<'a> Key<'a> {
@@ -272,6 +292,8 @@ impl<'a> Key<'a> {
             Self::PendingAccess(_) => ordinal::PENDING_ACCESS,
             Self::Audit(_) => ordinal::AUDIT,
             Self::Invitation(_) => ordinal::INVITATION,
+            Self::Quotas => ordinal::QUOTAS,
+            Self::RoomCount(_) => ordinal::ROOM_COUNT,
             Self::Room(_) => ordinal::ROOM,
             Self::Member(..) => ordinal::MEMBER,
             Self::Roster(..) => ordinal::ROSTER,
@@ -311,6 +333,7 @@ impl<'a> Key<'a> {
             Self::WorkDue(..) => ordinal::WORK_DUE,
             Self::LeftOut(..) => ordinal::LEFT_OUT,
             Self::Erasing(..) => ordinal::ERASING,
+            Self::Overflow(..) => ordinal::OVERFLOW,
             Self::SkipPage(..) => ordinal::SKIP_PAGE,
             Self::Expiring(..) => ordinal::EXPIRING,
             Self::RoomState(_) => ordinal::ROOM_STATE,
@@ -318,6 +341,8 @@ impl<'a> Key<'a> {
             Self::Change(..) => ordinal::CHANGE,
             Self::StateWriter(..) => ordinal::STATE_WRITER,
             Self::StateDue(..) => ordinal::STATE_DUE,
+            Self::LockPauses(_) => ordinal::LOCK_PAUSES,
+            Self::Fired(..) => ordinal::FIRED,
         }
     }
 
@@ -326,11 +351,13 @@ impl<'a> Key<'a> {
         let number = u64::to_be_bytes;
         let head = &[self.ordinal()][..];
         match *self {
-            Self::Group | Self::Cluster => head.to_vec(),
+            Self::Group | Self::Cluster | Self::Quotas => head.to_vec(),
             Self::Node(node) => [head, &number(node.0)].concat(),
             Self::User(name)
             | Self::Invitation(name)
+            | Self::RoomCount(name)
             | Self::Subject(name)
+            | Self::LockPauses(name)
             | Self::DeviceList(name)
             | Self::Access(name)
             | Self::PendingAccess(name)
@@ -348,6 +375,7 @@ impl<'a> Key<'a> {
             Self::Member(room, name)
             | Self::ProducerCount(room, name)
             | Self::Writer(room, name)
+            | Self::Fired(room, name)
             | Self::StateWriter(room, name) => [head, &room.0, name.as_bytes()].concat(),
             Self::Roster(room, at)
             | Self::Erasing(room, at)
@@ -375,6 +403,10 @@ impl<'a> Key<'a> {
             }
             Self::SetAside(room, user, name, shelf, at) => {
                 [head, &room.0, user.as_bytes(), &[0], name.as_bytes(), &[0, shelf], &number(at)].concat()
+            }
+            Self::Overflow(room, user, name, table, value, page) => {
+                [head, &room.0, user.as_bytes(), &[0], name.as_bytes(), &[0, table], &number(value), &number(page)]
+                    .concat()
             }
             Self::Filter(user, name, filter) | Self::Sweep(user, name, filter) => {
                 [head, user.as_bytes(), &[0], name.as_bytes(), &[0], filter.as_bytes()].concat()
@@ -414,6 +446,8 @@ impl<'a> Key<'a> {
             ordinal::PENDING_ACCESS => Self::PendingAccess(rest.name()?),
             ordinal::AUDIT => Self::Audit(rest.number()?),
             ordinal::INVITATION => Self::Invitation(rest.name()?),
+            ordinal::QUOTAS => Self::Quotas,
+            ordinal::ROOM_COUNT => Self::RoomCount(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),
             ordinal::MEMBER => Self::Member(RoomId(rest.array()?), rest.name()?),
             ordinal::ROSTER => Self::Roster(RoomId(rest.array()?), rest.number()?),
@@ -459,6 +493,14 @@ impl<'a> Key<'a> {
             ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
             ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
             ordinal::ERASING => Self::Erasing(RoomId(rest.array()?), rest.number()?),
+            ordinal::OVERFLOW => Self::Overflow(
+                RoomId(rest.array()?),
+                rest.name()?,
+                rest.name()?,
+                rest.byte()?,
+                rest.number()?,
+                rest.number()?,
+            ),
             ordinal::SKIP_PAGE => Self::SkipPage(RoomId(rest.array()?), rest.number()?),
             ordinal::EXPIRING => Self::Expiring(rest.number()?, RoomId(rest.array()?), rest.number()?),
             ordinal::ROOM_STATE => Self::RoomState(RoomId(rest.array()?)),
@@ -468,6 +510,8 @@ impl<'a> Key<'a> {
             ordinal::STATE_DUE => {
                 Self::StateDue(rest.byte()?, rest.number()?, RoomId(rest.array()?), rest.byte()?, rest.name()?)
             }
+            ordinal::LOCK_PAUSES => Self::LockPauses(rest.name()?),
+            ordinal::FIRED => Self::Fired(RoomId(rest.array()?), rest.name()?),
             _ => return None,
         };
         rest.0.is_empty().then_some(key)

@@ -202,6 +202,13 @@ impl Log {
         log
     }
 
+    /// A shard at an earlier feature level.
+    pub fn shard_at(level: u32) -> Self {
+        let mut log = Self::shard();
+        log.answer(Command::FeatureLevel(unibus_proto::log::FeatureLevel { level }));
+        log
+    }
+
     /// Lets time pass until nothing is due any more, without checking the invariants after each tick.
     pub fn pass(&mut self, ms: u64) {
         self.at_ms += ms;

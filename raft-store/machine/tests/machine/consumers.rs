@@ -66,7 +66,7 @@ pub fn fetch_in_order(log: &mut Log, count_max: u32, keys: &[u64]) -> Vec<(u64, 
     )
 }
 
-fn handed_out(log: &mut Log, fetch: Command) -> Vec<(u64, u32)> {
+pub fn handed_out(log: &mut Log, fetch: Command) -> Vec<(u64, u32)> {
     let CommandReply::Fetched(fetched) = log.answer(fetch) else { panic!("not fetched") };
     let each = |run: &unibus_proto::log::HandedOut| {
         let deliveries = run.deliveries;
@@ -580,14 +580,13 @@ fn fetch_next(log: &mut Log, keys: &[u64]) -> Vec<(u64, u32)> {
     let first_sequence = consumer(log).next_sequence;
     let hashes = keys.iter().skip(first_sequence as usize - 1).take(256).copied().collect();
     let keys = Some(EntryKeys { header: "host".into(), first_sequence, hashes });
-    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys, fetch_id: 0 };
+    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys, ..Default::default() };
     handed_out(log, Command::ConsumerFetch(fetch))
 }
 
 /// A shard whose consumer has looked at as many of `keys` as it will, and the entries that it has handed out.
-fn looked_at(keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
+fn looked_at(mut log: Log, keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
     let alice = Person::new("alice");
-    let mut log = Log::newest_shard();
     log.apply(alice.create(ROOM));
     for first in (1..keys.len() as u64).step_by(100) {
         log.publish(alice.group(ROOM, "p", first, &vec!["job"; 100]));
@@ -604,7 +603,7 @@ fn looked_at(keys: &[u64]) -> (Log, Vec<(u64, u32)>) {
 #[test]
 fn thousands_of_messages_behind_one_key_hold_up_no_other_key() {
     let keys = [vec![7; 2_999], vec![8]].concat();
-    let (mut log, handed) = looked_at(&keys);
+    let (mut log, handed) = looked_at(Log::newest_shard(), &keys);
     assert_eq!(handed, [(1, 1), (3_000, 1)]);
     assert_eq!(consumer(&log).waiting, 2_998);
 
@@ -616,9 +615,9 @@ fn thousands_of_messages_behind_one_key_hold_up_no_other_key() {
 }
 
 #[test]
-fn messages_that_wait_apart_from_each_other_hold_up_new_ones_at_a_thousand() {
+fn below_level_13_messages_that_wait_apart_from_each_other_hold_up_new_ones_at_a_thousand() {
     let keys: Vec<u64> = (0..1_200).map(|at| if at < 1_026 { 7 + at % 2 } else { 9 }).collect();
-    let (mut log, handed) = looked_at(&keys);
+    let (mut log, handed) = looked_at(Log::shard_at(12), &keys);
     assert_eq!(handed, [(1, 1), (2, 1)]);
     assert_eq!((consumer(&log).waiting, consumer(&log).next_sequence), (1_024, 1_027));
 
@@ -652,7 +651,7 @@ fn with_deliveries_max(deliveries_max: u32) -> Log {
 }
 
 fn fetch_with_id(log: &mut Log, fetch_id: u64) -> Vec<(u64, u32)> {
-    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, keys: None, fetch_id };
+    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 2, fetch_id, ..Default::default() };
     handed_out(log, Command::ConsumerFetch(fetch))
 }
 

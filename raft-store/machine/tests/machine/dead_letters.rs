@@ -38,12 +38,10 @@ fn fail(log: &mut Log, count: u32, outcome: Outcome) {
     };
     let reason = |sequence: &u64| FailureReason { sequence: *sequence, reason: sequence.to_string() };
     log.apply(Command::ConsumerAck(ConsumerAck {
-        keeps_skipped: false,
-        history: None,
         consumer: which("alice", "work"),
         settlements: sequences.iter().map(settlement).collect(),
         reasons: sequences.iter().map(reason).collect(),
-        fetch_id: 0,
+        ..ConsumerAck::default()
     }));
 }
 

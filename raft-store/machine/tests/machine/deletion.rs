@@ -156,9 +156,9 @@ fn erases_beyond_the_limit_wait_for_the_wipe() {
 }
 
 #[test]
-fn an_erased_job_is_no_dead_letter_and_does_not_wait_for_its_retry() {
+fn below_level_13_an_erased_job_is_no_dead_letter_and_is_due_at_once() {
     let alice = Person::new("alice");
-    let mut log = Log::newest_shard();
+    let mut log = Log::shard_at(12);
     log.apply(alice.create(consumers::ROOM));
     log.publish(alice.group(consumers::ROOM, "p", 1, &["dead", "waiting", "held"]));
     log.answer(put("alice", "work", ConsumerSettings { retry_ms: 600_000, ..ConsumerSettings::default() }));

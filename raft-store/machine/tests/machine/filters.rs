@@ -95,7 +95,7 @@ fn settings_and_a_pause_cover_existing_and_later_rooms_and_positions_stay() {
     log.publish(alice.group(ROOM, "p", 1, &["a", "b"]));
     log.apply(put("alice", "work", ConsumerSettings { deliveries_max: 7, ..ConsumerSettings::default() }));
     let settings = Some(ConsumerSettings { retry_ms: 5, ..ConsumerSettings::default() });
-    log.apply(change(Kind::Put, "jobs.>", ConsumerChange { settings, paused: Some(true), sharing: None }));
+    log.apply(change(Kind::Put, "jobs.>", ConsumerChange { settings, paused: Some(true), ..Default::default() }));
     log.apply(alice.create("jobs.later"));
 
     let seen =

@@ -72,7 +72,7 @@ fn a_successor_of_the_same_name_takes_over_the_jobs() {
     remove_slow(&mut log);
     log.pass(3_000);
 
-    log.answer(put("alice", "slow", ConsumerSettings::default()));
+    log.answer(put("bob", "slow", ConsumerSettings::default()));
     log.pass(1_000);
 
     assert_eq!(log.machine.room(room_id(ROOM)).unwrap().vacancies, []);
@@ -191,4 +191,28 @@ fn messages_that_were_skipped_before_a_room_became_a_queue_stay() {
     log.pass(1_000);
 
     assert!(log.machine.room(room_id(ROOM)).unwrap().until_acked && has_jobs(&log));
+}
+
+#[test]
+fn consumers_of_another_user_do_not_end_the_hour() {
+    let mut log = queue(&Person::new("alice"), &Person::new("bob"));
+    remove_slow(&mut log);
+
+    let consumer = which("alice", "slow");
+    log.answer(Command::ConsumerPut(ConsumerPut { consumer, next_sequence: 4, ..ConsumerPut::default() }));
+    log.pass(1_000);
+    assert!(has_jobs(&log));
+
+    for number in 0..40 {
+        let consumer = which("alice", &format!("other-{number}"));
+        log.answer(Command::ConsumerPut(ConsumerPut {
+            consumer: consumer.clone(),
+            next_sequence: 4,
+            ..ConsumerPut::default()
+        }));
+        log.answer(Command::ConsumerRemove(ConsumerRemove { consumer }));
+    }
+
+    log.pass(1_000);
+    assert!(has_jobs(&log));
 }

@@ -19,6 +19,8 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::PendingAccess("alice"), 11),
         (Key::Audit(6), 12),
         (Key::Invitation("bob"), 13),
+        (Key::Quotas, 14),
+        (Key::RoomCount("bob"), 15),
         (Key::Room(ROOM), 16),
         (Key::Member(ROOM, "alice"), 17),
         (Key::Roster(ROOM, 1), 18),
@@ -58,6 +60,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::WorkDue("alice", "billing", 5, ROOM), 52),
         (Key::LeftOut(ROOM, "alice", "billing"), 53),
         (Key::Erasing(ROOM, 9), 54),
+        (Key::Overflow(ROOM, "alice", "billing", 1, 7, 9), 55),
         (Key::SkipPage(ROOM, 2), 60),
         (Key::Expiring(5, ROOM, 2), 61),
         (Key::RoomState(ROOM), 70),
@@ -65,6 +68,8 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Change(ROOM, 7), 72),
         (Key::StateWriter(ROOM, "alice 0102"), 73),
         (Key::StateDue(0, 5, ROOM, 1, "db/host"), 74),
+        (Key::LockPauses("a.b"), 75),
+        (Key::Fired(ROOM, "beat"), 76),
     ]
 }
 

@@ -1,0 +1,219 @@
+//! The rows of the waiting entries for which a consumer's row has no space. They lie in pages by sequence, so that a
+//! thousand jobs of one failing key cost a few rows. Two indexes name the pages: by each ordering key that a page has,
+//! and by the time at which its first entry is due. `waiting.rs` decides which entries lie here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use unibus_proto::row::{OverflowPageRow, OverflowRow, UnackedRun};
+
+use super::ConsumerId;
+use super::unacked::{Unacked, end, is_queued, sequences};
+use crate::backlog::{by_page, page_of};
+use crate::invariants::ensure;
+use crate::key::Key;
+use crate::rows::{self, Rows};
+
+/// A kind of rows. The numbers are part of their keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Table {
+    Pages = 0,
+    ByKey = 1,
+    ByDue = 2,
+}
+
+/// A place in a table: the indexed value, which is 0 for the pages themselves, and the number of a page.
+type Place = (u64, u64);
+
+impl Table {
+    fn key(self, id: &ConsumerId, (value, page): Place) -> Key<'_> {
+        Key::Overflow(id.room, id.user.as_str(), id.name.as_str(), self as u8, value, page)
+    }
+
+    /// The first place within `range` that has a row.
+    fn first<R: Rows>(self, rows: &R, id: &ConsumerId, range: Range<Place>) -> Option<Place> {
+        let (key, _) = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), 1).pop()?;
+        let Some(Key::Overflow(.., value, page)) = Key::parse(&key) else {
+            unreachable!("{key:?} among the waiting entries")
+        };
+        Some((value, page))
+    }
+}
+
+fn read<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
+    Unacked::new(rows::get::<OverflowPageRow>(rows, &Table::Pages.key(id, (0, page))).unwrap_or_default().runs)
+}
+
+/// The rows that the indexes have for a page.
+fn index_rows(page: &Unacked) -> BTreeSet<(Table, u64)> {
+    let keys = page.runs().iter().filter(|run| run.key != 0).map(|run| (Table::ByKey, run.key));
+    keys.chain(due_ms(page).map(|due_ms| (Table::ByDue, due_ms))).collect()
+}
+
+fn due_ms(page: &Unacked) -> Option<u64> {
+    page.runs().iter().filter(|run| !is_queued(run)).map(|run| run.due_ms.max(1)).min()
+}
+
+fn key_bit(key: u64) -> u64 {
+    1 << (key % u64::from(u64::BITS))
+}
+
+/// The pages of one consumer while a command reads or changes them. Searches see changes only after
+/// [`write`](Self::write), but entries that were taken are not found again.
+pub(super) struct Overflow<'a> {
+    id: &'a ConsumerId,
+    summary: OverflowRow,
+    /// The pages that were read, as they are stored and as they are now.
+    pages: BTreeMap<u64, (Unacked, Unacked)>,
+}
+
+impl<'a> Overflow<'a> {
+    pub(super) fn new(id: &'a ConsumerId, summary: Option<OverflowRow>) -> Self {
+        Self { id, summary: summary.unwrap_or_default(), pages: BTreeMap::new() }
+    }
+
+    fn page<R: Rows>(&mut self, rows: &R, number: u64) -> &mut Unacked {
+        let load = || {
+            let stored = read(rows, self.id, number);
+            (stored.clone(), stored)
+        };
+        &mut self.pages.entry(number).or_insert_with(load).1
+    }
+
+    /// The run that an entry is in.
+    pub(super) fn find<R: Rows>(&mut self, rows: &R, sequence: u64) -> Option<UnackedRun> {
+        self.page(rows, page_of(sequence)).find(sequence).copied()
+    }
+
+    fn first_page_with<R: Rows>(&self, rows: &R, key: u64) -> Option<u64> {
+        // Usually few keys are here, and the bits spare the others a search.
+        if key == 0 || self.summary.key_bits & key_bit(key) == 0 {
+            return None;
+        }
+        let pages = (key, page_of(self.summary.first_sequence))..(key, u64::MAX);
+        Table::ByKey.first(rows, self.id, pages).map(|(_, page)| page)
+    }
+
+    pub(super) fn has_key<R: Rows>(&self, rows: &R, key: u64) -> bool {
+        self.first_page_with(rows, key).is_some()
+    }
+
+    /// The runs of a key in the first page that has any.
+    pub(super) fn first_runs<R: Rows>(&mut self, rows: &R, key: u64) -> Vec<UnackedRun> {
+        let Some(page) = self.first_page_with(rows, key) else { return Vec::new() };
+        self.page(rows, page).runs().iter().filter(|run| run.key == key).copied().collect()
+    }
+
+    /// Removes and returns the entries within `range`, a page at a time until it has `runs_max` runs.
+    pub(super) fn take<R: Rows>(&mut self, rows: &R, range: Range<u64>, runs_max: usize) -> Vec<UnackedRun> {
+        let range = range.start.max(self.summary.first_sequence)..range.end.min(self.summary.end_sequence);
+        let mut taken = Vec::new();
+        let mut next = (!range.is_empty()).then(|| page_of(range.start));
+        while let Some(number) = next.take().filter(|_| taken.len() < runs_max) {
+            taken.extend(self.page(rows, number).take(range.start, range.end));
+            let last = page_of(range.end - 1);
+            if number < last {
+                next = Table::Pages.first(rows, self.id, (0, number + 1)..(0, last + 1)).map(|(_, page)| page);
+            }
+        }
+        taken
+    }
+
+    /// Removes and returns up to `count_max` entries that are due.
+    pub(super) fn take_due<R: Rows>(&mut self, rows: &R, now: u64, count_max: u64) -> Vec<UnackedRun> {
+        let mut taken = Vec::new();
+        let mut left = count_max;
+        let mut from = (self.summary.due_ms, 0);
+        while left > 0
+            && let Some((due_ms, number)) = Table::ByDue.first(rows, self.id, from..(now, u64::MAX))
+        {
+            let page = self.page(rows, number);
+            for run in page.runs().to_vec() {
+                if left > 0 && !is_queued(&run) && run.due_ms <= now {
+                    let count = left.min(run.count.into());
+                    taken.extend(page.take(run.first_sequence, run.first_sequence + count));
+                    left -= count;
+                }
+            }
+            from = (due_ms, number + 1);
+        }
+        taken
+    }
+
+    /// Adds a run of entries that are nowhere else.
+    pub(super) fn put<R: Rows>(&mut self, rows: &R, run: UnackedRun) {
+        for (number, part) in by_page(sequences(&run)) {
+            let count = (part.end - part.start) as u32;
+            self.page(rows, number).put(UnackedRun { first_sequence: part.start, count, ..run });
+        }
+    }
+
+    /// Writes the changed pages with their indexes, and returns the summary for the consumer's row.
+    pub(super) fn write<R: Rows>(self, rows: &mut R) -> Option<OverflowRow> {
+        let Self { id, mut summary, mut pages } = self;
+        pages.retain(|_, (stored, page)| stored != page);
+        let Some(&first_changed) = pages.keys().next() else { return (summary.count > 0).then_some(summary) };
+        let has_other_first = summary.count == 0 || first_changed <= page_of(summary.first_sequence);
+        // Searches begin as late as they can, because they walk over deleted rows.
+        let mut earliest_ms = if summary.due_ms == 0 { u64::MAX } else { summary.due_ms };
+        for (number, (stored, page)) in pages {
+            let before = index_rows(&stored);
+            let after = index_rows(&page);
+            for (table, value) in before.difference(&after) {
+                rows::delete(rows, &table.key(id, (*value, number)));
+            }
+            for (table, value) in after.difference(&before) {
+                rows.put(table.key(id, (*value, number)).encode(), Default::default());
+            }
+
+            summary.count = summary.count + page.waiting() - stored.waiting();
+            summary.end_sequence = summary.end_sequence.max(page.runs().last().map_or(0, end));
+            summary.key_bits = page.runs().iter().fold(summary.key_bits, |bits, run| bits | key_bit(run.key));
+            earliest_ms = earliest_ms.min(due_ms(&page).unwrap_or(u64::MAX));
+            let key = Table::Pages.key(id, (0, number));
+            if page.runs().is_empty() {
+                rows::delete(rows, &key);
+            } else {
+                rows::put(rows, &key, &OverflowPageRow { runs: page.into_runs() });
+            }
+        }
+
+        if has_other_first {
+            let (_, first) = Table::Pages.first(rows, id, (0, first_changed)..(0, u64::MAX))?;
+            summary.first_sequence = read(rows, id, first).runs()[0].first_sequence;
+        }
+        summary.due_ms = Table::ByDue.first(rows, id, (earliest_ms, 0)..(u64::MAX, 1)).map_or(0, |(due_ms, _)| due_ms);
+        Some(summary)
+    }
+}
+
+/// Checks that the indexes and the summary agree with the pages. Returns all runs, and the number of rows.
+pub(super) fn check<R: Rows>(
+    rows: &R,
+    id: &ConsumerId,
+    summary: Option<OverflowRow>,
+) -> Result<(Unacked, u64), String> {
+    let mut runs = Vec::new();
+    let mut row_count = 0;
+    let mut from = 0;
+    while let Some((_, number)) = Table::Pages.first(rows, id, (0, from)..(0, u64::MAX)) {
+        let page = read(rows, id, number);
+        let index = index_rows(&page);
+        let is_indexed = index.iter().all(|(table, value)| rows::exists(rows, &table.key(id, (*value, number))));
+        ensure(is_indexed, || format!("page {number} of its waiting entries is missing from an index"))?;
+        row_count += 1 + index.len() as u64;
+        runs.extend(page.into_runs());
+        from = number + 1;
+    }
+
+    let all = Unacked::new(runs);
+    let summary = summary.unwrap_or_default();
+    let is_covered =
+        |run: &UnackedRun| run.waits && end(run) <= summary.end_sequence && summary.key_bits & key_bit(run.key) != 0;
+    let agrees = summary.count == all.waiting()
+        && summary.first_sequence == all.runs().first().map_or(0, |run| run.first_sequence)
+        && summary.due_ms == due_ms(&all).unwrap_or(0)
+        && all.runs().iter().all(is_covered);
+    ensure(agrees, || "its row does not sum up its pages of waiting entries".into())?;
+    Ok((all, row_count))
+}
