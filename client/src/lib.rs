@@ -43,7 +43,8 @@ pub use admin::backup::Backup;
 pub use bus::requester::{Asked, Replier, Reply, Requester};
 pub use bus::room_publisher::RoomPublisher;
 pub use bus::worker::{
-    DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Worker, WorkerEnd, WorkerEvent,
+    DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Notice, Worker, WorkerEnd,
+    WorkerEvent,
 };
 pub use bus::{
     AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, StoredFile,

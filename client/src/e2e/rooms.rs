@@ -125,6 +125,8 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.
     plain: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
+    /// The error about a whole room that the last item's refusal stands for.
+    confined: Option<Error>,
     /// The messages come from the rooms of a wildcard filter.
     has_many_rooms: AtomicBool,
     /// The next items that other cores are opening, with their number.
@@ -134,7 +136,14 @@ pub struct Opener<P: Platform = TokioPlatform> {
 impl<P: Platform> Opener<P> {
     /// Creates an opener. Nothing is sent yet.
     pub fn new(sealer: Sealer<P>) -> Self {
-        Self { sealer, plain: BTreeMap::new(), has_opened: false, has_many_rooms: AtomicBool::new(false), begun: None }
+        Self {
+            sealer,
+            plain: BTreeMap::new(),
+            has_opened: false,
+            confined: None,
+            has_many_rooms: AtomicBool::new(false),
+            begun: None,
+        }
     }
 
     /// Prepares to receive the keys of an encrypted room before its messages arrive. The keys of a wildcard filter's
@@ -204,6 +213,7 @@ impl<P: Platform> Opener<P> {
     ///
     /// Not cancel safe: the future must be driven to its end.
     pub async fn open(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
+        self.confined = None;
         match item {
             Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
             Item::Message(message) => {
@@ -229,7 +239,7 @@ impl<P: Platform> Opener<P> {
         }
     }
 
-    async fn open_message(&self, message: Received) -> Result<Opened, Error> {
+    async fn open_message(&mut self, message: Received) -> Result<Opened, Error> {
         if !self.has_many_rooms.load(Ordering::Relaxed) {
             return self.sealer.open(message).await;
         }
@@ -240,7 +250,7 @@ impl<P: Platform> Opener<P> {
     }
 
     /// Turns an error about one of many rooms into a refusal, so that the reading of the other rooms goes on.
-    async fn confine(&self, error: Error) -> Result<Refusal, Error> {
+    async fn confine(&mut self, error: Error) -> Result<Refusal, Error> {
         let refusal = match error.code {
             _ if !self.has_many_rooms.load(Ordering::Relaxed) => return Err(error),
             // The room needs a key store, which this program lacks.
@@ -252,7 +262,17 @@ impl<P: Platform> Opener<P> {
             _ => return Err(error),
         };
         tracing::warn!(%error, "the messages of a room cannot be decrypted");
+        self.confined = Some(error);
         Ok(refusal)
+    }
+
+    /// The reason why this device refuses the whole room of the message that it has just refused; `None` if the
+    /// refusal is about that message alone.
+    pub(crate) async fn room_refusal(&mut self, message: &Received) -> Option<Error> {
+        if self.confined.is_none() && self.sealer.knows_other_room(message).await {
+            return Some(Error::unreadable(message, Refusal::Misbound));
+        }
+        self.confined.take()
     }
 
     /// Returns whether a message of an encrypted room was opened since the last [`finish`](Self::finish).

@@ -28,6 +28,10 @@ pub enum Reason {
     LocksOutOldClients,
     /// The room has consumers, whose workers would take a request for a job.
     RoomHasConsumers,
+    /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
+    RoomFull,
+    /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
+    WorkerGoesOn,
 }
 
 impl Reason {
@@ -40,6 +44,8 @@ impl Reason {
             Self::InvitationPending => "has not accepted the invitation",
             Self::LocksOutOldClients => "clients of version 0.1",
             Self::RoomHasConsumers => "would receive the request and the reply",
+            Self::RoomFull => "no space left in its quota",
+            Self::WorkerGoesOn => "; the worker goes on",
         }
     }
 
@@ -109,6 +115,11 @@ impl Error {
     /// Returns whether the error has this cause.
     pub fn has(&self, reason: Reason) -> bool {
         reason.is_in(&self.message)
+    }
+
+    /// The warning of a worker, for programs that handle it like an error.
+    pub(crate) fn warning(code: ErrorCode, notice: &impl std::fmt::Display) -> Self {
+        Self::new(code, format!("{notice}{}", Reason::WorkerGoesOn.phrase()))
     }
 
     /// Returns the file of the key store that the error is about, with the operating system's error if there was one.

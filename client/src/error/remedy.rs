@@ -32,6 +32,7 @@ impl Error {
             return Some(remedy_of_refusal(refusal));
         }
         match (self.situation, self.retry()) {
+            _ if self.has(Reason::WorkerGoesOn) => None,
             _ if self.has(Reason::SourceConsumed) => Some("open the source again, and pass the new one"),
             _ if self.has(Reason::MessageLost) => Some("drop the answer, or publish it as a message that is no reply"),
             (Situation::WrongTime, _) => Some(
@@ -49,6 +50,7 @@ impl Error {
             _ if self.code == ErrorCode::Corrupt && self.has(Reason::NodeLies) => {
                 Some("ask an admin whether the cluster was restored; if it was not, distrust that node")
             }
+            _ if self.has(Reason::RoomFull) => Some("retry once the room has space, or after its quota was raised"),
             _ => remedy_of_code(self.code),
         }
     }

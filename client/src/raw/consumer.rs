@@ -7,14 +7,16 @@ mod held;
 mod open_fetch;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
 use unibus_proto::v1::work_service_client::WorkServiceClient;
@@ -51,6 +53,8 @@ const PARTIAL_LEVEL: u32 = 5;
 const KEY_LEVEL: u32 = 6;
 /// The feature level of consumers over filters, and of shared ones.
 const WORK_QUEUES_LEVEL: u32 = 9;
+/// The feature level of rates.
+const RATES_LEVEL: u32 = 13;
 
 /// A consumer of the caller's user. Clones, and other processes, share it.
 ///
@@ -63,6 +67,8 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     name: Arc<str>,
     /// The ack wait that the last answer stated, and the shortest possible one until then.
     ack_wait_ms: Arc<AtomicU64>,
+    /// The `missed` of the last answer.
+    missed: Arc<AtomicU64>,
     held: Arc<Mutex<Held>>,
 }
 
@@ -73,6 +79,7 @@ impl<P: Platform> Clone for Consumer<P> {
             room: self.room.clone(),
             name: self.name.clone(),
             ack_wait_ms: self.ack_wait_ms.clone(),
+            missed: self.missed.clone(),
             held: self.held.clone(),
         }
     }
@@ -291,6 +298,27 @@ impl<P: Platform> Client<P> {
         Ok(self.change_existing(room.into(), name, change).await?.0)
     }
 
+    /// Limits the deliveries of an existing consumer, for all its workers together. A count of 0 removes the limit.
+    ///
+    /// `VERSION_SKEW`: the cluster is below feature level 13, and nothing was changed.
+    pub async fn set_consumer_rate(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        rate: v1::Rate,
+    ) -> Result<v1::Consumer, Error> {
+        self.check_consumer_rate(name, rate).await?;
+        let change = v1::PutConsumerRequest { rate: Some(rate), ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
+    }
+
+    /// Fails if the cluster would refuse this rate, so that a caller can find out before it creates the consumer.
+    pub async fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
+        let step = format!("consumer {name}");
+        rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("{step}: {why}")))?;
+        self.check_level(&step, RATES_LEVEL, "limit the rate of a consumer").await
+    }
+
     /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
     /// settings.
     async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
@@ -352,7 +380,14 @@ impl<P: Platform> Client<P> {
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
         let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
         let name = self.consumer_name(&name).into();
-        Consumer { core: self.core.clone(), room: room.into(), name, ack_wait_ms, held: Arc::default() }
+        Consumer {
+            core: self.core.clone(),
+            room: room.into(),
+            name,
+            ack_wait_ms,
+            missed: Arc::default(),
+            held: Arc::default(),
+        }
     }
 }
 
@@ -370,16 +405,33 @@ impl<P: Platform> Consumer<P> {
     }
 
     async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.fetch_as(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
+    }
+
+    /// Fetches for another program, which repeats `key` if it does not get the messages.
+    pub(crate) async fn fetch_with_key(
+        &self,
+        key: &str,
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Vec<Fetched>, Error> {
+        let fetch_id = u64::from_le_bytes(*sha256(key.as_bytes()).first_chunk().expect("32 bytes")).max(1);
+        self.fetch_as(v1::FetchRequest { fetch_id, count_max, confirmed: true, ..v1::FetchRequest::default() }, wait)
+            .await
+    }
+
+    async fn fetch_as(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        request.room = Some(self.room.wire());
+        request.name = self.name.to_string();
         let platform = &self.core.platform;
         let ends = platform.now() + wait;
         loop {
             let left = ends.saturating_sub(platform.now());
             // An older node is silent while it waits.
             let wait = left.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
-            let (room, name) = (Some(self.room.wire()), self.name.to_string());
-            let request =
-                v1::FetchRequest { room, name, count_max, wait_ms: wait.as_millis() as u64, fetch_id, bytes_max: 0 };
-            let answer = self.fetch_once(request).await?;
+            request.wait_ms = wait.as_millis() as u64;
+            let answer = self.fetch_once(request.clone()).await?;
+            self.missed.store(answer.missed, Ordering::Relaxed);
             let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
             // Work must not be done for a message of another room, which more users may write to.
             if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
@@ -404,6 +456,11 @@ impl<P: Platform> Consumer<P> {
                 return Ok(fetched.map(|(message, deliveries)| Fetched { message, deliveries }).collect());
             }
         }
+    }
+
+    /// The number of jobs that the consumer has missed, if the last fetch said that retention has recently added to it.
+    pub(crate) fn missed(&self) -> u64 {
+        self.missed.load(Ordering::Relaxed)
     }
 
     /// The history of the cluster in which this handle has fetched a message.
@@ -436,9 +493,26 @@ impl<P: Platform> Consumer<P> {
     /// The nodes keep the reason of a dead message.
     pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
         let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
-        let settlements = runs([failed], outcome, 0);
         let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
-        self.report(settlements, reasons, self.history_of(failed)).await
+        let request = v1::AckRequest { reasons, ..v1::AckRequest::default() };
+        self.settle_with(request, [failed], outcome, Duration::ZERO).await.map(drop)
+    }
+
+    /// Like [`nak`](Self::nak), for a delay that a handler has asked for: zero means at once, and it may exceed an hour.
+    pub(crate) async fn retry_in(&self, failed: Vec<Sequence>, delay: Duration) -> Result<(), Error> {
+        let request = v1::AckRequest { long_delays: true, ..v1::AckRequest::default() };
+        self.settle_with(request, failed, Outcome::Nak, delay.max(Duration::from_millis(1))).await.map(drop)
+    }
+
+    /// Like [`defer`](Self::defer), for messages whose keys are missing. Returns the times from outside the membership
+    /// that the consumer has set aside instead.
+    pub(crate) async fn defer_unreadable(
+        &self,
+        held: Vec<Sequence>,
+        delay: Duration,
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let request = v1::AckRequest { unreadable: true, ..v1::AckRequest::default() };
+        self.settle_with(request, held, Outcome::Release, delay).await
     }
 
     /// Extends the time for messages that take longer: they stay with the caller for the consumer's full time again.
@@ -458,11 +532,12 @@ impl<P: Platform> Consumer<P> {
     }
 
     /// Ends the pause of those messages in a range that wait for another delivery. Needs feature level 9.
-    pub async fn hasten(&self, range: std::ops::Range<Sequence>) -> Result<(), Error> {
+    pub async fn hasten(&self, range: Range<Sequence>) -> Result<(), Error> {
         let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
         let due =
             Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
-        if count == 0 { Ok(()) } else { self.report(vec![due], Vec::new(), None).await }
+        let request = v1::AckRequest { settlements: vec![due], ..v1::AckRequest::default() };
+        if count == 0 { Ok(()) } else { self.report(request).await.map(drop) }
     }
 
     async fn settle(
@@ -471,6 +546,19 @@ impl<P: Platform> Consumer<P> {
         outcome: Outcome,
         delay: Duration,
     ) -> Result<(), Error> {
+        self.settle_with(v1::AckRequest::default(), sequences, outcome, delay).await.map(drop)
+    }
+
+    /// Sends settlements in requests that are otherwise like `request`. Returns the times that were set aside.
+    async fn settle_with(
+        &self,
+        request: v1::AckRequest,
+        sequences: impl IntoIterator<Item = Sequence>,
+        outcome: Outcome,
+        delay: Duration,
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        let mut set_aside = Vec::new();
         let mut by_history = BTreeMap::<_, Vec<_>>::new();
         for sequence in sequences {
             by_history.entry(self.history_of(sequence)).or_default().push(sequence);
@@ -478,25 +566,20 @@ impl<P: Platform> Consumer<P> {
         for (history, sequences) in by_history {
             // Each dead letter is a row, so one request for all of them would hold up the room's shard.
             for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
-                let settlements = runs(part.iter().copied(), outcome, delay.as_millis() as u64);
+                let settlements = runs(part.iter().copied(), outcome, delay_ms);
                 for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
-                    self.report(some.to_vec(), Vec::new(), history).await?;
+                    let answer =
+                        self.report(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() }).await?;
+                    set_aside.extend(answer.set_aside.iter().map(|time| time.start..time.end));
                 }
             }
         }
-        Ok(())
+        Ok(set_aside)
     }
 
-    async fn report(
-        &self,
-        settlements: Vec<Settlement>,
-        reasons: Vec<v1::FailureReason>,
-        history: Option<u64>,
-    ) -> Result<(), Error> {
-        let room = Some(self.room.wire());
-        let name = self.name.to_string();
-        let request = v1::AckRequest { room, name, settlements, reasons, history, ..v1::AckRequest::default() };
-        self.core.ack(&self.core.target(Target::Any), request).await.map(drop)
+    async fn report(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
+        let request = v1::AckRequest { room: Some(self.room.wire()), name: self.name.to_string(), ..request };
+        self.core.ack(&self.core.target(Target::Any), request).await
     }
 }
 

@@ -106,11 +106,9 @@ fn warn(replies: &Replies, error: &Error) {
     replies.item(Frame::of(&json!({ "warning": describe_error(error) })));
 }
 
-/// The text of a notice has its own remedy, and the usual one for its code would mislead.
 fn warn_of_notice(replies: &Replies, notice: Notice) {
     let mut warning = describe_error(&notice.clone().into());
     warning["message"] = notice.to_string().into();
-    warning["remedy"] = json!(null);
     replies.item(Frame::of(&json!({ "warning": warning })));
 }
 

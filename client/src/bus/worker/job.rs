@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::DELAY_MS_MAX;
 use unibus_proto::position::Sequence;
 
+use super::Notice;
 use crate::e2e::Refusal;
 use crate::{BoxError, Position, Received};
 
@@ -39,6 +41,7 @@ pub struct JobError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Retry,
+    RetryIn(Duration),
     DeadLetter,
     Shutdown,
 }
@@ -51,6 +54,16 @@ impl JobError {
     /// ```
     pub fn retry(reason: impl Into<String>) -> Self {
         Self { action: Action::Retry, reason: reason.into(), detail: None }
+    }
+
+    /// Like [`retry`](Self::retry), after `delay` instead of the consumer's delay. A delay of more than 7 days is
+    /// shortened to that.
+    ///
+    /// ```no_run
+    /// let error = unibus_client::JobError::retry_in(std::time::Duration::from_secs(90), "the API answered 429");
+    /// ```
+    pub fn retry_in(delay: Duration, reason: impl Into<String>) -> Self {
+        Self { action: Action::RetryIn(delay.min(Duration::from_millis(DELAY_MS_MAX))), ..Self::retry(reason) }
     }
 
     /// Makes the job a dead letter at once. Nodes can read `reason`.
@@ -99,9 +112,11 @@ pub enum JobOutcome {
     Release,
     /// Nobody can work on the job yet. It is delivered again after the delay, and this delivery does not count.
     Defer(Duration),
+    /// The job has failed, and is delivered again after this delay, which is 7 days at most.
+    RetryIn(Duration),
 }
 
-/// The outcome of one delivery.
+/// The outcome of one delivery, or a warning.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum WorkerEvent {
@@ -123,6 +138,8 @@ pub enum WorkerEvent {
         /// The reason why it cannot be decrypted.
         refusal: Refusal,
     },
+    /// There are jobs that no handler gets.
+    Notice(Notice),
 }
 
 /// A delivery whose handler has failed.
@@ -145,6 +162,8 @@ pub struct FailedJob {
     pub detail: Option<String>,
     /// The job has become a dead letter. A consumer that has the maximum number of dead letters retries it instead.
     pub is_dead: bool,
+    /// The delay before the retry, if the handler has asked for one and the job is not dead.
+    pub delay: Option<Duration>,
 }
 
 /// The reason why a worker has ended.

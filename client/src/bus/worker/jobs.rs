@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use unibus_proto::position::Sequence;
 
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, Source};
-use super::{Job, JobError, JobOutcome};
+use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid;
 use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
@@ -61,7 +61,7 @@ impl<P: Platform> Jobs<P> {
     }
 
     /// Waits for jobs and returns up to `count_max` of them (at most 256), all of one room. The list is empty once
-    /// `wait` has passed, and also if none of the delivered messages can be decrypted.
+    /// `wait` has passed, and also if the delivered messages are all deferred.
     ///
     /// Cancel safe: a dropped call stops waiting. Jobs that it has already received go back to the consumer, and their
     /// deliveries do not count. Jobs that are still in transit are delivered again after the consumer's ack wait.
@@ -88,9 +88,50 @@ impl<P: Platform> Jobs<P> {
             drop(jobs.settle(untaken, JobOutcome::Release).await);
         })));
 
-        let ended = || Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result");
-        result.recv().await.ok_or_else(ended)??;
+        result.recv().await.ok_or_else(task_ended)??;
         Ok(std::mem::take(&mut *fetched.lock()))
+    }
+
+    /// Like [`fetch`](Self::fetch) and [`detach`](LeasedJob::detach), for a program that may not get the answer. A repeat
+    /// with the same `key`, also by another process, returns the same jobs while they are unsettled, and costs no
+    /// delivery. The error is `INVALID` for a worker with a wildcard filter.
+    ///
+    /// Cancel safe: jobs that were taken wait for a repeat, until the consumer's ack wait is over.
+    ///
+    /// ```no_run
+    /// # async fn tour(jobs: unibus_client::Jobs) -> Result<(), unibus_client::Error> {
+    /// let batch = jobs.fetch_detached("request 7f3a", 16, std::time::Duration::ZERO).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn fetch_detached(&self, key: &str, count_max: u32, wait: Duration) -> Result<Vec<Job>, Error> {
+        let Some(consumer) = self.source.only_consumer() else {
+            let step = format!("fetch jobs of {} with a key", self.source.filter);
+            return Err(invalid(&step, "a repeat could reach another room; create a worker for one room"));
+        };
+        self.source.expect_keys().await?;
+        let platform = self.source.platform();
+        let ends = platform.now().saturating_add(wait);
+        loop {
+            let left = ends.saturating_sub(platform.now());
+            let fetched = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT)).await?;
+            let sealed = self.source.lease(consumer, fetched);
+            if sealed.is_empty() && left <= FETCH_WAIT {
+                return Ok(Vec::new());
+            }
+
+            // Decryption must run to its end.
+            let (caller, opened) = oneshot::channel();
+            let open = self.source.clone().open(sealed);
+            platform.spawn(Box::pin(in_same_trace(async move { drop(caller.send(open.await)) })));
+            let deliveries = opened.await.map_err(|_| task_ended())??;
+            if !deliveries.is_empty() {
+                return Ok(deliveries
+                    .into_iter()
+                    .filter_map(|delivery| self.lease(delivery))
+                    .map(LeasedJob::detach)
+                    .collect());
+            }
+        }
     }
 
     /// Fetches until messages are delivered, `wait` has passed, or the caller is gone.
@@ -112,6 +153,10 @@ impl<P: Platform> Jobs<P> {
             };
             if !sealed.is_empty() {
                 let deliveries = self.source.clone().open(sealed).await?;
+                // Messages that were set aside or given up are out of the way, and jobs may follow them.
+                if deliveries.is_empty() {
+                    continue;
+                }
                 return Ok(deliveries.into_iter().filter_map(|delivery| self.lease(delivery)).collect());
             }
             if left <= FETCH_WAIT {
@@ -142,6 +187,11 @@ impl<P: Platform> Jobs<P> {
     /// They are delivered again later. Only the newest 100 are remembered.
     pub fn take_deferred(&self) -> Vec<(Received, Refusal)> {
         self.deferred.lock().drain(..).collect()
+    }
+
+    /// Returns the warnings of the fetches since the last call. Only the newest 512 are remembered.
+    pub fn take_notices(&self) -> Vec<Notice> {
+        self.source.take_notices()
     }
 
     /// Reports the same outcome for many jobs, with one call for each room and consumer. If a call fails, the others
@@ -187,6 +237,10 @@ impl<P: Platform> Jobs<P> {
     }
 }
 
+fn task_ended() -> Error {
+    Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result")
+}
+
 impl<P: Platform> LeasedJob<P> {
     /// Acknowledges the job, so that it is not delivered again.
     ///
@@ -213,6 +267,19 @@ impl<P: Platform> LeasedJob<P> {
     /// ```
     pub async fn retry_later(self, reason: &str) -> Result<(), Error> {
         self.lease.fail(JobError::retry(reason)).await.map(drop)
+    }
+
+    /// Like [`retry_later`](Self::retry_later), after `delay`, which is 7 days at most.
+    ///
+    /// Cancel safe: the failure is either recorded, or the job is delivered again after the consumer's ack wait.
+    ///
+    /// ```no_run
+    /// # async fn tour(job: unibus_client::LeasedJob) -> Result<(), unibus_client::Error> {
+    /// job.retry_in(std::time::Duration::from_secs(90), "the API answered 429").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn retry_in(self, delay: Duration, reason: &str) -> Result<(), Error> {
+        self.lease.fail(JobError::retry_in(delay, reason)).await.map(drop)
     }
 
     /// Makes the job a dead letter. Nodes can read `reason`.

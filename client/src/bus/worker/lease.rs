@@ -1,6 +1,7 @@
 //! Leases: a fetched message stays with its worker while a background task keeps extending the consumer's ack wait.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -126,9 +127,23 @@ impl<P: Platform> Lease<P> {
         let (deliveries_max, is_dead) = self.batch.source.judge(room_id, deliveries, is_final).await?;
 
         let batch = self.end().await;
-        batch.source.retrying(|| batch.consumer.fail(sequence, &reason, is_dead)).await?;
+        let delay = match action {
+            Action::RetryIn(delay) if !is_dead => Some(delay),
+            _ => None,
+        };
+        match delay {
+            Some(delay) => batch.source.retrying(|| batch.consumer.retry_in(vec![sequence], delay)).await?,
+            None => batch.source.retrying(|| batch.consumer.fail(sequence, &reason, is_dead)).await?,
+        }
         let subject = batch.subject.clone();
-        Ok(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead })
+        Ok(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay })
+    }
+
+    /// Makes a dead letter of a message that no handler has seen.
+    pub(super) async fn give_up(self, reason: &str) -> Result<(), Error> {
+        let sequence = self.sequence;
+        let batch = self.end().await;
+        batch.source.retrying(|| batch.consumer.fail(sequence, reason, true)).await
     }
 }
 
@@ -151,14 +166,28 @@ pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lea
     consumers.into_values().collect()
 }
 
-/// Reports the same outcome for leases of one consumer.
-pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
+/// Ends leases of one consumer. Returns one of their batches and their sequences, unless there are none.
+async fn end_all<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<Batch<P>>, Vec<Sequence>)> {
     let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
     let mut last = None;
     for lease in leases {
         last = Some(lease.end().await);
     }
-    let Some(batch) = last else { return Ok(()) };
+    Some((last?, sequences))
+}
+
+/// Returns messages whose keys are missing. The result is the times that their consumer has set aside.
+pub(super) async fn defer_unreadable<P: Platform>(
+    leases: Vec<Lease<P>>,
+    delay: Duration,
+) -> Result<Vec<Range<u64>>, Error> {
+    let Some((batch, sequences)) = end_all(leases).await else { return Ok(Vec::new()) };
+    batch.source.retrying(|| batch.consumer.defer_unreadable(sequences.clone(), delay)).await
+}
+
+/// Reports the same outcome for leases of one consumer.
+pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
+    let Some((batch, sequences)) = end_all(leases).await else { return Ok(()) };
     batch.source.retrying(|| report(&batch.consumer, sequences.clone(), outcome)).await
 }
 
@@ -171,6 +200,7 @@ pub(super) async fn report<P: Platform>(
     match outcome {
         JobOutcome::Done => consumer.ack(sequences).await,
         JobOutcome::Retry => consumer.nak(sequences, Duration::ZERO).await,
+        JobOutcome::RetryIn(delay) => consumer.retry_in(sequences, delay).await,
         JobOutcome::DeadLetter => consumer.term(sequences).await,
         JobOutcome::Release => consumer.release(sequences).await,
         JobOutcome::Defer(delay) => consumer.defer(sequences, delay).await,

@@ -3,15 +3,18 @@
 //!
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
 //! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` keeps and settles
-//! them. `order.rs` decides when a job has its turn, and `dead.rs` reads dead letters.
+//! them. `unreadable.rs` returns those that cannot be decrypted, `order.rs` decides when a job has its turn, and
+//! `dead.rs` reads dead letters.
 
 mod dead;
 mod job;
 mod jobs;
 mod lease;
+mod notice;
 mod order;
 mod run;
 mod source;
+mod unreadable;
 
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ use unibus_proto::v1::{Consumer, ConsumerSettings};
 pub use self::dead::{DeadLetter, DeadLetters};
 pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent};
 pub use self::jobs::{Jobs, LeasedJob};
+pub use self::notice::Notice;
 use self::source::Source;
 use super::{Unibus, invalid};
 use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
@@ -93,8 +97,8 @@ impl<P: Platform> Unibus<P> {
 /// The settings of a worker that has not begun yet. [`run`](Self::run) calls a handler for each job, and
 /// [`jobs`](Self::jobs) lets the program pull them.
 ///
-/// A message that cannot be decrypted never becomes a job and is never acknowledged. The consumer delivers it again
-/// after 30 seconds, and the delivery does not count, so waiting for a key makes no dead letter.
+/// A message that cannot be decrypted never becomes a job and is never acknowledged. If its key is missing, the consumer
+/// delivers it again after 30 seconds, and the delivery does not count. [`Notice`] describes the other cases.
 ///
 /// If the consumer has a key header, jobs with the same key run one after another, however many run in parallel.
 #[must_use = "it begins with `run` or `jobs`"]
@@ -177,7 +181,8 @@ impl<P: Platform> Worker<P> {
         Self { count: deliveries, ..self }
     }
 
-    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain.
+    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain, but none that
+    /// waits only for the consumer's rate.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -190,7 +195,7 @@ impl<P: Platform> Worker<P> {
 
     /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
     /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
-    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal).
+    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with that of a parked room.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {

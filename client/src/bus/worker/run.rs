@@ -19,7 +19,7 @@ use super::job::Action;
 use super::lease::{self, Lease};
 use super::order::{Order, Turn};
 use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
-use super::{Job, JobError, JobOutcome, Worker, WorkerEnd, WorkerEvent};
+use super::{Job, JobError, JobOutcome, Notice, Worker, WorkerEnd, WorkerEvent};
 use crate::bus::catch_panics;
 use crate::e2e::Refusal;
 use crate::transport::platform::timeout;
@@ -71,6 +71,10 @@ struct Run<P: Platform> {
     /// Number of jobs that the next fetch prefetches, and the time at which the last batch arrived.
     prefetch: usize,
     fetched_at: Option<Duration>,
+    /// Number of messages in a row that were no jobs. A fetch asks for at least as many, to get past them in a few rounds.
+    unreadable: usize,
+    /// Number of jobs that the worker keeps from its current fetch.
+    wanted: usize,
     /// The last fetch began while no job was unsettled. Only then does an empty answer mean that no job is ready,
     /// because settling a job can make the next one of its key ready.
     was_idle: bool,
@@ -78,6 +82,8 @@ struct Run<P: Platform> {
     found_nothing: bool,
     /// The last message that was deferred, until it becomes a job.
     deferred: Option<(Received, Refusal)>,
+    /// The last room that was parked, with the reason, until it yields a job.
+    parked: Option<(Arc<str>, Error)>,
     is_draining: bool,
     /// The first error, which is returned after draining.
     error: Option<Error>,
@@ -97,6 +103,7 @@ where
         if !run.is_draining && unconstrained(&mut run.settings.shutdown).now_or_never().is_some() {
             run.drain();
         }
+        run.report_notices();
         run.release_queue_if_due();
         while let Some((job, lease)) = run.next_job() {
             run.start(catch_panics(|| handler(job)), lease);
@@ -134,9 +141,12 @@ impl<P: Platform> Run<P> {
             remaining: settings.count,
             prefetch: settings.prefetch,
             fetched_at: None,
+            unreadable: 0,
+            wanted: 0,
             was_idle: false,
             found_nothing: false,
             deferred: None,
+            parked: None,
             is_draining: false,
             error: None,
             settings,
@@ -162,6 +172,15 @@ impl<P: Platform> Run<P> {
             _ => WorkerEnd::Shutdown,
         };
         self.error.map_or(Ok(end), Err)
+    }
+
+    fn report_notices(&mut self) {
+        for notice in self.source.take_notices() {
+            if let Notice::Parked { subject, error } = &notice {
+                self.parked = Some((subject.clone(), error.clone()));
+            }
+            (self.settings.on_event)(WorkerEvent::Notice(notice));
+        }
     }
 
     /// Waits for the next thing that happens, and records it.
@@ -213,7 +232,8 @@ impl<P: Platform> Run<P> {
                 false => self.prefetch / 2,
             };
         }
-        let batch_size = free.saturating_add(self.prefetch).min(BATCH_MESSAGES_MAX);
+        self.wanted = free.saturating_add(self.prefetch);
+        let batch_size = self.wanted.max(self.unreadable).min(BATCH_MESSAGES_MAX);
         let batch_size = self.remaining.min(batch_size as u64) as u32;
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle = self.unsettled == 0;
@@ -221,7 +241,10 @@ impl<P: Platform> Run<P> {
         let source = self.source.clone();
         self.fetch = Some(if self.settings.awaits_retries && self.was_idle {
             let unreadable = self.deferred.as_ref().map(|(message, refusal)| Error::unreadable(message, *refusal));
+            let unreadable = unreadable.or_else(|| self.parked.as_ref().map(|(_, error)| error.clone()));
             source.fetch_remaining(batch_size, unreadable).boxed()
+        } else if self.settings.until_empty && self.was_idle {
+            source.fetch_ready(batch_size, wait).boxed()
         } else {
             source.fetch(batch_size, wait).boxed()
         });
@@ -234,6 +257,7 @@ impl<P: Platform> Run<P> {
             Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
             Ok(sealed) => {
                 self.fetched_at = Some(self.now());
+                self.unreadable += sealed.len();
                 self.is_opening = true;
                 self.steps.push(self.source.clone().open(sealed).map(Step::Opened).boxed());
             }
@@ -248,13 +272,23 @@ impl<P: Platform> Run<P> {
         };
         self.remaining = self.remaining.saturating_sub(deliveries.len() as u64);
         let now = self.now();
+        let mut surplus = Vec::new();
         for delivery in deliveries {
-            if let Delivery::Job(_, lease) = &delivery {
-                self.unsettled += 1;
-                self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
+            let Delivery::Job(job, lease) = delivery else {
+                self.queue.push_back(delivery);
+                continue;
+            };
+            self.unreadable = 0;
+            self.unsettled += 1;
+            if self.wanted == 0 {
+                surplus.push(lease);
+                continue;
             }
-            self.queue.push_back(delivery);
+            self.wanted -= 1;
+            self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
+            self.queue.push_back(Delivery::Job(job, lease));
         }
+        self.release(surplus);
     }
 
     /// Takes the next job from the queue if a handler is free. Deferred messages are reported in their turn, so that
@@ -279,6 +313,7 @@ impl<P: Platform> Run<P> {
                 Delivery::Job(job, lease) => {
                     let place = |message: &Received| (message.room_id, message.sequence);
                     self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
+                    self.parked.take_if(|(subject, _)| *subject == job.message.subject);
                     return Some((job, lease));
                 }
                 Delivery::Deferred(message, refusal) => {

@@ -1,6 +1,6 @@
-//! The source of a worker's jobs: it fetches messages, decrypts them, and defers those that it cannot decrypt.
+//! The source of a worker's jobs: it fetches messages and decrypts them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
 use super::lease::{self, Lease};
-use super::{Job, JobOutcome, Worker, consumer_name};
+use super::{Job, JobOutcome, Notice, Worker, consumer_name, unreadable};
 use crate::bus::{invalid, room_id};
 use crate::e2e::{Opener, Refusal};
 use crate::raw::consumer::OpenFetch;
@@ -26,8 +26,12 @@ use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Positio
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Pause before a call that the cluster could not answer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Delay before a message that cannot be decrypted is delivered again. Its key may have arrived by then.
-const MISSING_KEY_DELAY: Duration = Duration::from_secs(30);
+/// Longest wait of a fetch for jobs that the consumer's rate holds back. Another worker may take the last of them.
+const THROTTLED_WAIT: Duration = Duration::from_secs(1);
+/// Shortest time between two notices about the missed jobs of a room, which may lose some each second.
+const MISSED_INTERVAL: Duration = Duration::from_secs(60);
+/// Notices that wait for the program: one for each message of a fetch, and as many again.
+const NOTICES_MAX: usize = 512;
 /// Longest time for which a worker that shuts down looks for the messages of its cancelled fetch: several round trips of a
 /// distant client, and a short delay of the shutdown during an outage.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,6 +56,11 @@ pub(super) struct Source<P: Platform> {
     deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
     /// The newest jobs that were decrypted for a worker of one room.
     readable: parking_lot::Mutex<BTreeSet<Sequence>>,
+    notices: parking_lot::Mutex<VecDeque<Notice>>,
+    /// The rooms that this device refuses, each with the time at which it is tried again.
+    parked: parking_lot::Mutex<BTreeMap<Arc<str>, (RoomId, Duration)>>,
+    /// The number of missed jobs that was last reported for a room, and the time of that notice.
+    missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
 }
 
 enum Consumers<P: Platform> {
@@ -70,11 +79,10 @@ pub(super) enum Delivery<P: Platform> {
     Deferred(Received, Refusal),
 }
 
-/// Returns a message as a program may see it: decrypted, or with an empty body and the reason.
-pub(super) async fn open_message<P: Platform>(
-    opener: &mut Opener<P>,
-    message: Received,
-) -> Result<(Received, Option<Refusal>), Error> {
+/// A message as a program may see it: decrypted, or with an empty body and the reason.
+type Opened = (Received, Option<Refusal>);
+
+pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: Received) -> Result<Opened, Error> {
     match opener.open(Item::Message(message)).await? {
         (Item::Message(message), None) => Ok((message, None)),
         (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
@@ -108,6 +116,9 @@ impl<P: Platform> Source<P> {
             waits_out_outages: AtomicBool::new(false),
             deliveries_max: parking_lot::Mutex::default(),
             readable: parking_lot::Mutex::default(),
+            notices: parking_lot::Mutex::default(),
+            parked: parking_lot::Mutex::default(),
+            missed: parking_lot::Mutex::default(),
         }))
     }
 
@@ -127,6 +138,43 @@ impl<P: Platform> Source<P> {
     /// rooms still have work.
     pub(super) fn outlives(&self, error: &Error) -> bool {
         is_gone(error) && self.only_consumer().is_none()
+    }
+
+    pub(super) fn notify(&self, notice: Notice) {
+        tracing::warn!(consumer = %self.name, "{notice}");
+        let mut notices = self.notices.lock();
+        if notices.len() == NOTICES_MAX {
+            notices.pop_front();
+        }
+        notices.push_back(notice);
+    }
+
+    pub(super) fn take_notices(&self) -> Vec<Notice> {
+        self.notices.lock().drain(..).collect()
+    }
+
+    /// Leaves a room out of a filter's fetches for a time. Returns false if it is parked already.
+    pub(super) fn park(&self, subject: Arc<str>, room: RoomId, time: Duration) -> bool {
+        if self.parked().contains(&room) {
+            return false;
+        }
+        self.parked.lock().insert(subject, (room, self.platform().now() + time));
+        true
+    }
+
+    fn parked(&self) -> Vec<RoomId> {
+        let mut parked = self.parked.lock();
+        parked.retain(|_, (_, until)| self.platform().now() < *until);
+        parked.values().map(|(room, _)| *room).collect()
+    }
+
+    fn report_missed(&self, subject: Arc<str>, total: u64) {
+        let now = self.platform().now();
+        let mut reported = self.missed.lock();
+        if reported.get(&subject).is_none_or(|(known, at)| total != *known && now >= *at + MISSED_INTERVAL) {
+            reported.insert(subject.clone(), (total, now));
+            self.notify(Notice::Missed { subject, total });
+        }
     }
 
     /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
@@ -160,20 +208,46 @@ impl<P: Platform> Source<P> {
     /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
     pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed<P>, Error> {
-        let expect_keys = || async { self.opener.lock().await.expect(&self.filter).await };
-        self.expects_keys.get_or_try_init(expect_keys).await?;
-
+        self.expect_keys().await?;
         let fetch = || async {
             match &self.consumers {
                 Consumers::OfRoom(consumer) => {
                     Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, count_max, wait).await?)))
                 }
-                Consumers::OfFilter(rooms) => rooms.lock().await.fetch(count_max, wait).await,
+                Consumers::OfFilter(rooms) => rooms.lock().await.fetch_except(&self.parked(), count_max, wait).await,
             }
         };
         let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
-        let leases = lease::begin(&self, &consumer, &fetched);
-        Ok(fetched.into_iter().zip(leases).collect())
+        Ok(self.lease(&consumer, fetched))
+    }
+
+    pub(super) async fn expect_keys(&self) -> Result<(), Error> {
+        let expect = || async { self.opener.lock().await.expect(&self.filter).await };
+        self.expects_keys.get_or_try_init(expect).await.copied()
+    }
+
+    /// Takes over the answer that `consumer` has just fetched.
+    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: Vec<Fetched>) -> Sealed<P> {
+        if consumer.missed() > 0 {
+            let subject = fetched.first().map_or(self.filter.as_str(), |first| &first.message.subject);
+            self.report_missed(subject.into(), consumer.missed());
+        }
+        let leases = lease::begin(self, consumer, &fetched);
+        fetched.into_iter().zip(leases).collect()
+    }
+
+    /// Like [`fetch`](Self::fetch), but waits on while jobs are held back only by the consumer's rate.
+    pub(super) async fn fetch_ready(self: Arc<Self>, count_max: u32, mut wait: Duration) -> Result<Sealed<P>, Error> {
+        loop {
+            let sealed = self.clone().fetch(count_max, wait).await?;
+            let is_throttled = |consumer: &v1::Consumer| {
+                consumer.throttled && !self.parked.lock().contains_key(consumer.subject.as_str())
+            };
+            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&is_throttled)).await? {
+                return Ok(sealed);
+            }
+            wait = THROTTLED_WAIT;
+        }
     }
 
     /// Fetches the messages that are ready, or else waits for those that are delivered again later. The result is empty
@@ -185,8 +259,8 @@ impl<P: Platform> Source<P> {
     ) -> Result<Sealed<P>, Error> {
         let mut wait = Duration::ZERO;
         loop {
-            let sealed = self.clone().fetch(count_max, wait).await?;
-            if !sealed.is_empty() || !self.retrying(|| self.has_waiting_jobs()).await? {
+            let sealed = self.clone().fetch_ready(count_max, wait).await?;
+            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&|consumer| consumer.waiting > 0)).await? {
                 return Ok(sealed);
             }
             if let Some(error) = unreadable {
@@ -196,11 +270,11 @@ impl<P: Platform> Source<P> {
         }
     }
 
-    /// Returns whether a job waits for another delivery in any room of the worker.
-    async fn has_waiting_jobs(&self) -> Result<bool, Error> {
-        let waits = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && consumer.waiting > 0;
+    /// Returns whether the consumer is `wanted` in any room of the worker.
+    async fn any_consumer(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
+        let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
-            return Ok(self.client.consumers(room.clone()).await?.iter().any(waits));
+            return Ok(self.client.consumers(room.clone()).await?.iter().any(is_wanted));
         }
 
         // One call covers all rooms, unless the user has more consumers than it lists.
@@ -208,14 +282,16 @@ impl<P: Platform> Source<P> {
             let listed = self.client.list_consumers(None, false).await?;
             let is_selected =
                 |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
-            let is_found = listed.consumers.iter().filter(is_selected).any(waits);
-            if is_found || !listed.more {
+            let is_found = listed.consumers.iter().filter(is_selected).any(is_wanted);
+            // The list begins with those that have most to do, so none has work after one that has none.
+            let is_idle = |last: &v1::Consumer| last.undelivered == 0 && last.unacked == 0 && last.dead == 0;
+            if is_found || !listed.more || listed.consumers.last().is_some_and(is_idle) {
                 return Ok(is_found);
             }
         }
         for room in self.client.list_rooms(Some(&self.filter)).await? {
             match self.client.consumers(room_id(&room)?).await {
-                Ok(consumers) if consumers.iter().any(waits) => return Ok(true),
+                Ok(consumers) if consumers.iter().any(is_wanted) => return Ok(true),
                 Err(error) if error.is_transient() => return Err(error),
                 // The room is gone, or is of a kind that has no consumers for this user.
                 _ => {}
@@ -236,13 +312,13 @@ impl<P: Platform> Source<P> {
         drop(consumer.release(sequences).await);
     }
 
-    /// Decrypts fetched messages and defers those that cannot be decrypted. After an error, all of them are released,
+    /// Decrypts fetched messages and returns the unreadable ones to the consumer. After an error, all of them are released,
     /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
     ///
     /// Not cancel safe, unless the source is dropped as well.
     pub(super) async fn open(self: Arc<Self>, sealed: Sealed<P>) -> Result<Vec<Delivery<P>>, Error> {
         let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
-        let opened = match self.decrypt(fetched).await {
+        let (opened, room_refusal) = match self.decrypt(fetched).await {
             Ok(opened) => opened,
             Err(error) => {
                 let released = lease::settle(leases, JobOutcome::Release).await;
@@ -262,13 +338,20 @@ impl<P: Platform> Source<P> {
                     deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries, position }, lease));
                 }
                 Some(refusal) => {
-                    deliveries.push(Delivery::Deferred(message, refusal));
-                    unreadable.push(lease);
+                    deliveries.push(Delivery::Deferred(message.clone(), refusal));
+                    unreadable.push((message, refusal, lease));
                 }
             }
         }
-        let Err(error) = lease::settle(unreadable, JobOutcome::Defer(MISSING_KEY_DELAY)).await else {
-            return Ok(deliveries);
+        let error = match unreadable::settle(&self, unreadable, room_refusal).await {
+            Ok(deferred) => {
+                deliveries.retain(|delivery| match delivery {
+                    Delivery::Job(..) => true,
+                    Delivery::Deferred(message, _) => deferred.contains(&message.sequence),
+                });
+                return Ok(deliveries);
+            }
+            Err(error) => error,
         };
 
         let readable = deliveries.into_iter().filter_map(|delivery| match delivery {
@@ -281,20 +364,25 @@ impl<P: Platform> Source<P> {
     }
 
     /// Decrypts messages and saves that they were seen. Saving before a program gets them means that no
-    /// acknowledgement can come first.
-    async fn decrypt(&self, fetched: Vec<Fetched>) -> Result<Vec<(Received, Option<Refusal>)>, Error> {
+    /// acknowledgement can come first. Also returns the reason if this device refuses their whole room.
+    async fn decrypt(&self, fetched: Vec<Fetched>) -> Result<(Vec<Opened>, Option<Error>), Error> {
         let items: Vec<_> = fetched.iter().map(|fetched| Item::Message(fetched.message.clone())).collect();
         let mut opener = self.opener.lock().await;
         opener.open_ahead(&items).await;
 
         let mut opened = Vec::with_capacity(fetched.len());
+        let mut room_refusal = None;
         for Fetched { message, .. } in fetched {
-            loop {
+            let (message, refusal) = loop {
                 match open_message(&mut opener, message.clone()).await {
-                    Ok(message) => break opened.push(message),
+                    Ok(opened) => break opened,
                     Err(error) => self.pause_or_fail(error).await?,
                 }
+            };
+            if refusal.is_some() && room_refusal.is_none() {
+                room_refusal = opener.room_refusal(&message).await;
             }
+            opened.push((message, refusal));
         }
         opener.finish().await?;
 
@@ -303,7 +391,7 @@ impl<P: Platform> Source<P> {
         while readable.len() > READABLE_MAX {
             readable.pop_first();
         }
-        Ok(opened)
+        Ok((opened, room_refusal))
     }
 
     /// Refuses messages that this device cannot decrypt: nobody can have worked on them through this worker.

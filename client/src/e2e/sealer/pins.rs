@@ -128,6 +128,11 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
+    /// Returns whether the subject of a message stands for another room on this device.
+    pub(crate) async fn knows_other_room(&self, message: &crate::Received) -> bool {
+        self.state.lock().await.rooms.get(&*message.subject).is_some_and(|known| *known != message.room_id)
+    }
+
     /// Forgets that a subject stands for a room other than `id` if another program of this device has replaced that room
     /// in the store. That program has also removed the records by which this one could verify the replacement.
     async fn follow_store(&self, state: &mut State, subject: &str, id: RoomId) -> Result<(), Error> {

@@ -281,10 +281,9 @@ impl<P: Platform> Sealer<P> {
         let since = members.iter().find(|member| member.user == handle.as_str()).map_or(0, |it| it.since_sequence);
         let is_earlier = message.sequence.0 < since;
         let otherwise = format!(
-            "Otherwise no key will come. To have a consumer give up all its jobs before sequence {since}, including readable \
-             ones, run: unibusctl consumer skip {subject} NAME --before {since}"
+            "Otherwise no key will come, and workers set the message aside. If a consumer keeps delivering it, this gives up \
+             all its jobs before sequence {since}, including readable ones: unibusctl consumer skip {subject} NAME --before {since}"
         );
-
         let is_scheduled = stored.headers.last().is_some_and(|header| header.name == PROOF_HEADER);
         if is_scheduled && is_earlier {
             return Ok(format!(

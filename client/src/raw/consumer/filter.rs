@@ -34,6 +34,12 @@ impl ConsumerUpdate {
         self
     }
 
+    /// Limits the deliveries in each room, for all workers together. A count of 0 removes the limit.
+    pub fn rate(mut self, rate: v1::Rate) -> Self {
+        self.change.rate = Some(rate);
+        self
+    }
+
     /// Stops the deliveries, or lets them go on.
     pub fn paused(mut self, paused: bool) -> Self {
         self.change.paused = Some(paused);
@@ -43,6 +49,13 @@ impl ConsumerUpdate {
     /// Lets these users work with the consumer too, in place of those who could before.
     pub fn share_with(mut self, users: &[Handle]) -> Self {
         self.change.sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
+        self
+    }
+
+    /// Sets whether a work queue outside the filter gets the consumer too when the user becomes a member or an admin
+    /// there. It begins at that membership. Clusters below feature level 13 ignore this.
+    pub fn joins_queues(mut self, joins: bool) -> Self {
+        self.change.joins_queues = Some(joins);
         self
     }
 
@@ -108,16 +121,23 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Waits for rooms in which a fetch probably finds a message.
+    /// Waits for rooms in which a fetch probably finds a message, other than the `parked` ones.
     pub(crate) async fn find_work(
         &self,
         filter: &SubjectFilter,
         name: &ConsumerName,
+        parked: &[RoomId],
         wait: Duration,
     ) -> Result<Vec<RoomId>, Error> {
         let wait = wait.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
         let wait_ms = wait.as_micros().div_ceil(1_000) as u64;
-        let request = v1::FindWorkRequest { filter: filter.to_string(), name: self.consumer_name(name), wait_ms };
+        let parked_room_ids = parked.iter().map(|room| room.to_bytes()).collect();
+        let request = v1::FindWorkRequest {
+            filter: filter.to_string(),
+            name: self.consumer_name(name),
+            wait_ms,
+            parked_room_ids,
+        };
         let found = self.core.find_work(&self.core.target(Target::Any), request).await?;
         Ok(found.room_ids.iter().filter_map(|id| RoomId::from_bytes(id).ok()).collect())
     }
@@ -133,6 +153,9 @@ impl<P: Platform> Client<P> {
             let message =
                 format!("consumer {name} of {user}: only {user} can change it for a whole filter; name a room");
             return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        if let Some(rate) = update.change.rate {
+            self.check_consumer_rate(name, rate).await?;
         }
         // A new node would wait for the old ones before it says so.
         self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "keep a consumer over a filter").await?;

@@ -63,6 +63,16 @@ impl<P: Platform> RoomsConsumer<P> {
         count_max: u32,
         wait: Duration,
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
+        self.fetch_except(&[], count_max, wait).await
+    }
+
+    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out some rooms.
+    pub(crate) async fn fetch_except(
+        &mut self,
+        parked: &[RoomId],
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Found<P>, Error> {
         let Self { client, filter, name, way, open_fetch } = self;
         let platform = &client.core.platform;
         let ends = platform.now() + wait;
@@ -91,7 +101,7 @@ impl<P: Platform> RoomsConsumer<P> {
                 }
                 platform.sleep(MISSED_PAUSE).await;
             }
-            let before = std::mem::replace(&mut named, client.find_work(filter, name, left).await?);
+            let before = std::mem::replace(&mut named, client.find_work(filter, name, parked, left).await?);
             rooms.extend(&named);
             if rooms.is_empty() && (wait.is_zero() || platform.now() >= ends) {
                 return Ok(None);

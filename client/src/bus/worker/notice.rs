@@ -1,0 +1,85 @@
+//! Warnings about jobs that no handler gets.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::e2e::Refusal;
+use crate::{Error, ErrorCode, Received};
+
+/// A warning about jobs that no handler gets. The worker goes on. Its text includes the remedy.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Notice {
+    /// The consumer has passed the messages from outside its user's membership without acknowledging them.
+    #[non_exhaustive]
+    SetAside {
+        /// The room.
+        subject: Arc<str>,
+        /// The time for which the user was no member.
+        sequences: Range<u64>,
+    },
+    /// A message has failed verification, and has become a dead letter.
+    #[non_exhaustive]
+    Unverified {
+        /// The message, with an empty body.
+        message: Received,
+        /// The check that it has failed.
+        refusal: Refusal,
+    },
+    /// This device refuses a whole room. Its jobs stay with the consumer, and the worker tries again after 30 seconds.
+    #[non_exhaustive]
+    Parked {
+        /// The room.
+        subject: Arc<str>,
+        /// The reason.
+        error: Error,
+    },
+    /// In the last 24 hours, retention has deleted jobs that were not finished.
+    #[non_exhaustive]
+    Missed {
+        /// The room.
+        subject: Arc<str>,
+        /// Number of jobs that the consumer has missed since it was created.
+        total: u64,
+    },
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SetAside { subject, sequences: Range { start, end } } => write!(
+                f,
+                "the jobs of {subject} between the sequences {start} and {end} are set aside unacknowledged: they were \
+                 encrypted while this user was not a member; if they still have to be done, a user who was a member then \
+                 must consume them, and a work queue keeps them until that happens or they are purged"
+            ),
+            Self::Unverified { message: Received { subject, sequence, .. }, refusal } => write!(
+                f,
+                "sequence {sequence} of {subject} has failed verification and is a dead letter: {refusal} [{}]; for details, \
+                 run: unibusctl explain {subject} {sequence}",
+                refusal.as_str()
+            ),
+            Self::Parked { subject, error } => {
+                write!(f, "room {subject} is parked, and its jobs wait until this device accepts it: {error}")
+            }
+            Self::Missed { subject, total } => write!(
+                f,
+                "the retention of {subject} has deleted unfinished jobs, and this consumer has missed {total} in all; run \
+                 more workers, raise the room's limits with `unibusctl room update`, or replace them with a quota, which \
+                 makes publishers wait"
+            ),
+        }
+    }
+}
+
+impl From<Notice> for Error {
+    fn from(notice: Notice) -> Self {
+        match &notice {
+            Notice::SetAside { .. } => Self::warning(ErrorCode::Forbidden, &notice),
+            Notice::Unverified { message, refusal } => Self::unreadable(message, *refusal),
+            Notice::Parked { error, .. } => Self::warning(error.code, &notice),
+            Notice::Missed { .. } => Self::warning(ErrorCode::OutOfRange, &notice),
+        }
+    }
+}
