@@ -69,8 +69,14 @@ fn p11_a_node_that_is_cut_off_ends_subscriptions_and_waiting_fetches() {
         cluster.firewall.cut(NodeId(1));
 
         let room = Some(by_subject(&room.subject));
-        let request =
-            FetchRequest { room, name: "work".into(), count_max: 1, wait_ms: 10_000, fetch_id: 1, bytes_max: 0 };
+        let request = FetchRequest {
+            room,
+            name: "work".into(),
+            count_max: 1,
+            wait_ms: 10_000,
+            fetch_id: 1,
+            ..FetchRequest::default()
+        };
         let (fetched, (_, ended)) = tokio::join!(alice.service.fetch(&alice.caller, request), reader.drain());
         assert_eq!(fetched.expect_err("the node is stale").code, ErrorCode::Draining);
         let ended = ended.expect("it ends with a reason");

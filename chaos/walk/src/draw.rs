@@ -36,6 +36,8 @@ pub enum Feature {
     Operator,
     Restores,
     Faults,
+    Quotas,
+    FullDisks,
 }
 
 impl Feature {
@@ -71,6 +73,8 @@ impl Feature {
             Action::Restart => Self::Restarts,
             Action::Inspect | Action::TogglePolicy | Action::ChangeNodes(_) => Self::Operator,
             Action::Restore => Self::Restores,
+            Action::Quota(_) | Action::BoundedQueue(_) | Action::Reclaim { fills_disks: false } => Self::Quotas,
+            Action::Fault { kind: Fault::FullDisk | Fault::LowDisks, .. } | Action::Reclaim { .. } => Self::FullDisks,
             Action::Fault { .. } => Self::Faults,
         }]
     }
@@ -239,6 +243,19 @@ impl Draw {
             Feature::Restores if self.one_in(4) => Action::Backup,
             Feature::Restores if self.steps.iter().any(|step| matches!(step.2, Action::Backup)) => Action::Restore,
             Feature::Restores => Action::Backup,
+            Feature::Quotas if self.one_in(4) => {
+                let protections = [Protection::Plaintext, Protection::Encrypted, Protection::ForwardSecret];
+                Action::BoundedQueue(self.pick(&protections))
+            }
+            Feature::Quotas | Feature::FullDisks if self.one_in(5) => {
+                Action::Reclaim { fills_disks: feature == Feature::FullDisks }
+            }
+            Feature::Quotas => Action::Quota(self.pick(&[None, None, Some(0), Some(2_000), Some(20_000)])),
+            Feature::FullDisks => Action::Fault {
+                kind: self.pick(&[Fault::FullDisk, Fault::LowDisks]),
+                node: few.into(),
+                ms: self.pick(&[2_000, 2_000, 12_000]),
+            },
             Feature::Faults => Action::Fault {
                 kind: self.pick(&[Fault::Kill, Fault::Pause, Fault::Isolate, Fault::PowerCutAll, Fault::LoseAnswers]),
                 node: few.into(),
@@ -254,7 +271,12 @@ impl Draw {
             self.steps.iter().copied().filter(|step| matches!(step.2, Action::PutConsumer(..))).collect();
         let earlier = self.random.pick(&puts).filter(|_| !self.one_in(5));
         let Some(&Step(user, place, Action::PutConsumer(scope, _))) = earlier else {
-            let terms = Terms { from_latest: self.one_in(3), keyed: self.one_in(2), slow_retry: self.one_in(2) };
+            let terms = Terms {
+                from_latest: self.one_in(3),
+                keyed: self.one_in(2),
+                slow_retry: self.one_in(2),
+                has_rate: self.one_in(4),
+            };
             let put = Action::PutConsumer(self.scope(), terms);
             return self.steps.push(Step(user, place, put));
         };

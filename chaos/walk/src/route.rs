@@ -128,6 +128,15 @@ pub enum Action {
     /// Kills the user's program, and starts another one.
     Restart,
 
+    /// Gives the subject a quota of this number of bytes above its room's size, or removes the quota.
+    Quota(Option<u64>),
+    /// Floods a work queue of the user that has a quota and a slow worker.
+    BoundedQueue(Protection),
+    /// Fills a room of the user, which the admin of the cluster then finds and purges.
+    Reclaim {
+        fills_disks: bool,
+    },
+
     Inspect,
     /// Forbids plaintext rooms, or allows them.
     TogglePolicy,
@@ -232,6 +241,8 @@ pub struct Terms {
     pub keyed: bool,
     /// A failed job waits for an hour, which outlasts the walk.
     pub slow_retry: bool,
+    #[serde(default)]
+    pub has_rate: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,6 +270,10 @@ pub enum Fault {
     PowerCutAll,
     /// The user's program reaches the nodes, but gets no answers.
     LoseAnswers,
+    /// One node has too little space to replicate.
+    FullDisk,
+    /// All nodes have too little space for messages.
+    LowDisks,
 }
 
 /// One line of JSON for the setting, and one for each step.

@@ -28,6 +28,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const AFTERMATH: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
+/// Free bytes between the marks at which a node refuses messages and stops replicating.
+pub const LOW_BYTES: u64 = 256 << 20;
+
 /// Virtual time since the walk began.
 pub fn now() -> Duration {
     Duration::from_nanos(Handle::current().now_nanos())
@@ -37,9 +40,13 @@ pub async fn sleep(duration: Duration) {
     SimRuntime::sleep(duration).await;
 }
 
+/// Sets the free bytes of some nodes' disks; `None` gives them plenty again.
+pub fn report_free(cluster: &Cluster, nodes: &[NodeId], bytes: Option<u64>) {
+    nodes.iter().filter_map(|node| cluster.disk(*node)).for_each(|disk| disk.report_free(bytes));
+}
+
 pub struct Site {
     pub cluster: Cluster,
-    pub limits: Limits,
     seed: u64,
     clients: Cell<u64>,
     faults_end: Cell<Option<Duration>>,
@@ -53,22 +60,14 @@ impl Site {
         let seed = setting.seed;
         let drawn = Plan::of_seed(seed);
         let link = LinkTiming { stream_loss_per_million: 0, connection_loss_per_million: 0, ..drawn.link };
-        let plan = Plan { shards: drawn.shards - 1, link, faults: Vec::new(), ..drawn };
+        let plan = Plan { shards: drawn.shards - 1, link, faults: Vec::new(), space: Default::default(), ..drawn };
         let mut limits = Limits::default();
         if setting.small_limits {
             limits.waiting = 5;
             limits.tick_rows = 4;
         }
         let cluster = Cluster::with_limits(&plan, limits);
-        Self {
-            cluster,
-            limits,
-            seed,
-            clients: 0.into(),
-            faults_end: None.into(),
-            is_healed: false.into(),
-            repeats: 0.into(),
-        }
+        Self { cluster, seed, clients: 0.into(), faults_end: None.into(), is_healed: false.into(), repeats: 0.into() }
     }
 
     pub fn platform(&self) -> SimPlatform {
@@ -145,6 +144,12 @@ impl Site {
                     hit.iter().for_each(|id| cluster.kill(*id, fault == Fault::PowerCutAll));
                     sleep(duration).await;
                     hit.iter().for_each(|id| cluster.start(*id));
+                }
+                Fault::FullDisk | Fault::LowDisks => {
+                    let (hit, free) = if fault == Fault::FullDisk { (vec![node], 0) } else { (all, LOW_BYTES) };
+                    report_free(&cluster, &hit, Some(free));
+                    sleep(duration).await;
+                    report_free(&cluster, &hit, None);
                 }
                 Fault::Pause => {
                     let Some(paused) = cluster.pause(node) else { return };

@@ -23,16 +23,6 @@ pub enum Rule {
 /// A fault that is not mended yet. A walk that meets one reports it and goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 pub enum KnownFault {
-    /// A deleted or expired job still counts as unacknowledged or dead.
-    DeletedJobCounted,
-    /// A deleted or expired job holds up the later ones with its ordering key.
-    DeletedJobHoldsKey,
-    /// A job from outside the worker's membership holds up the later ones with its ordering key.
-    UnreadableJobHoldsKey,
-    /// All waiting jobs of a consumer share a list, and no new job is delivered while that is full.
-    WaitingJobsHoldAll,
-    /// A room that was created again grants a lock while the holder in the old room still runs.
-    LockAfterRecreation,
     /// A user who was invited or reinstated cannot read values until another member acts.
     ValuesWithoutKeys,
     /// A delayed message that falls due while its sender is revoked is never published.

@@ -41,6 +41,8 @@ pub struct World {
     pub let_in: BTreeSet<User>,
     /// The saved positions, which outlive programs, rooms and restores.
     pub bookmarks: BTreeMap<Place, Bookmark>,
+    /// The first room of each place in which a lock was requested.
+    pub first_locked: BTreeMap<Place, RoomId>,
     pub backup: Option<Backup>,
     pub restores: u64,
     pub rekeyings: u64,
@@ -58,7 +60,7 @@ pub struct Program {
     pub process: Domain,
     pub publishers: BTreeMap<Place, Arc<RoomPublisher<SimPlatform>>>,
     pub states: BTreeMap<RoomId, RoomState<SimPlatform>>,
-    pub locks: BTreeMap<Place, (RoomId, Lock<SimPlatform>)>,
+    pub locks: BTreeMap<Place, Lock<SimPlatform>>,
     pub tasks: Vec<Task>,
     /// The rooms in which it answers requests.
     pub served: BTreeSet<String>,
@@ -119,6 +121,7 @@ impl World {
             entitled: BTreeMap::new(),
             let_in: BTreeSet::new(),
             bookmarks: BTreeMap::new(),
+            first_locked: BTreeMap::new(),
             backup: None,
             restores: 0,
             rekeyings: 0,

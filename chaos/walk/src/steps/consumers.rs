@@ -9,13 +9,16 @@ use unibus_client::{ConsumerUpdate, Job, JobError, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::ConsumerSettings;
+use unibus_proto::v1::{ConsumerSettings, Rate};
 
 use crate::coverage::api;
 use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, number_of};
 use crate::route::{ALL_ROOMS, Place, Scope, Steering, Terms, User};
 use crate::verdict::{Checked, ensure};
 use crate::world::{Journal, Task, World};
+
+/// The rate of consumers that have one. A burst of jobs exceeds it.
+pub const RATE: Rate = Rate { count: 4, period_ms: 1_000 };
 
 pub fn name_of(scope: Scope) -> ConsumerName {
     scope.consumer().parse().expect("a name")
@@ -69,12 +72,17 @@ impl World {
             }
             Scope::Filter => {
                 let update = ConsumerUpdate::default().settings(settings).key(key).earliest(!terms.from_latest);
+                let update = if terms.has_rate { update.rate(RATE) } else { update };
                 bus.client().put_filter_consumer(&all_rooms(), &name, update).await
             }
         };
         let is_allowed = if scope == Scope::Room { self.model.may_read(user, place) } else { self.is_active(user) };
         if !self.attempt(place, is_allowed, put).await? || known.is_some() {
             return Ok(is_allowed);
+        }
+
+        if terms.has_rate && scope == Scope::Room {
+            self.site.insist(async || bus.client().set_consumer_rate(place.subject(), &name, RATE).await).await?;
         }
 
         let mut places = vec![place];
@@ -154,6 +162,7 @@ impl World {
             for job in fetched.into_iter().filter(|_| !abandons) {
                 match handle(&self.journal, user, Scope::Room, &job) {
                     Ok(()) => job.ack().await?,
+                    Err(_) if job.deliveries == 2 => job.retry_in(Duration::from_millis(700), "as planned").await?,
                     Err(_) => job.retry_later("as planned").await?,
                 }
             }

@@ -1,25 +1,24 @@
 //! Draining a consumer: every readable job must get done, and the counts must be those of the jobs that are left.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::ready;
+use unibus_client::Job;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
-use unibus_proto::v1::explain_delivery_response::State;
 
-use super::consumers::{handle, name_of};
+use super::consumers::{RATE, handle, name_of};
 use crate::model::{Consumer, Sent};
-use crate::route::{Place, Scope, User};
+use crate::route::{Place, Protection, Scope, User};
 use crate::site::{now, sleep};
-use crate::verdict::{Broken, Checked, KnownFault, Rule, ensure};
+use crate::verdict::{Broken, Checked, Rule, ensure};
 use crate::world::World;
 
 /// Pauses between the rounds of a drain, in milliseconds. Together they outlast the ack wait, and the 30 s for which
 /// a job waits for its key.
 const PAUSES_MS: [u64; 10] = [250, 250, 500, 500, 1_000, 1_000, 2_000, 4_000, 10_000, 20_000];
-/// The round from which on a known fault counts as the cause of a stall. The ack wait is over by then.
-const KNOWN_FAULT_ROUND: usize = 5;
 
 /// A consumer as the model and the cluster have it.
 struct Drain {
@@ -32,9 +31,6 @@ struct Drain {
     /// The time just before the cluster was asked.
     asked: Duration,
 }
-
-/// A broken expectation, with the known fault that explains it.
-type Finding = (Broken, Option<KnownFault>);
 
 impl World {
     pub async fn drain(&mut self, user: User, place: Place, scope: Scope) -> Checked<bool> {
@@ -52,28 +48,37 @@ impl World {
         let mut round = 0;
         loop {
             let handled = self.journal.lock().seen.len();
-            let worker = || bus.worker(scope.rooms(place), scope.consumer()).parallel(4).until_empty();
-            self.site
-                .insist(async || worker().run(|job| ready(handle(&self.journal, user, scope, &job))).await)
-                .await?;
+            self.work_until_empty(user, place, scope, expected).await?;
             if self.journal.lock().seen.len() > handled {
                 round = 0;
             }
 
             let drain = self.look(user, place, scope).await?;
-            let mut findings = self.stalls(&drain).await?;
-            findings.extend(self.wrong_counts(&drain));
-            let unexplained = findings.iter().find(|(_, known)| known.is_none());
-            if findings.is_empty() || unexplained.is_none() && round >= KNOWN_FAULT_ROUND {
-                self.known_faults.extend(findings.iter().filter_map(|(_, known)| *known));
-                return Ok(true);
-            }
-            if let Some((broken, _)) = unexplained.filter(|_| round == PAUSES_MS.len()) {
-                return Err(broken.clone());
+            let Some(broken) = self.stall(&drain).await?.or_else(|| self.wrong_counts(&drain)) else { return Ok(true) };
+            if round == PAUSES_MS.len() {
+                return Err(broken);
             }
             sleep(Duration::from_millis(PAUSES_MS[round])).await;
             round += 1;
         }
+    }
+
+    /// Runs a worker, and checks that it keeps to the consumer's rate.
+    async fn work_until_empty(&self, user: User, place: Place, scope: Scope, expected: Consumer) -> Checked {
+        let bus = self.bus(user);
+        let began = now();
+        let deliveries = Cell::new(0);
+        let handler = |job: Job| {
+            deliveries.set(deliveries.get() + u64::from(*job.message.subject == *place.name()));
+            ready(handle(&self.journal, user, scope, &job))
+        };
+        let worker = || bus.worker(scope.rooms(place), scope.consumer()).parallel(4).until_empty();
+        self.site.insist(async || worker().run(handler).await).await?;
+
+        let periods = (now() - began).as_millis() as u64 / RATE.period_ms + 1;
+        let is_within = !expected.terms.has_rate || deliveries.get() <= periods * u64::from(RATE.count);
+        ensure!(Counts, is_within, "{} deliveries in {periods} periods of {RATE}", deliveries.get());
+        Ok(())
     }
 
     /// Asks for the state of a consumer, and checks its backlog.
@@ -104,14 +109,13 @@ impl World {
         Ok(Drain { user, place, scope, expected: room.consumers[&(user, scope)], shown, dead, asked })
     }
 
-    /// The first job of each key that is neither finished nor dead, and has no reason to wait.
-    async fn stalls(&self, drain: &Drain) -> Checked<Vec<Finding>> {
+    /// Looks for a job that is the first open one of its key, and has no reason to wait.
+    async fn stall(&self, drain: &Drain) -> Checked<Option<Broken>> {
         let &Drain { user, place, scope, expected, .. } = drain;
         let room = &self.model.rooms[&place];
         let stored = room.stored();
         let bus = self.bus(user);
         let mut held_keys = BTreeSet::new();
-        let mut findings = Vec::new();
         for (&sequence, sent) in &stored {
             let id = (user, scope, sent.number);
             let is_open = !self.journal.lock().finished.contains(&id) && !drain.dead.contains(&sequence);
@@ -124,29 +128,29 @@ impl World {
             let explain = async || bus.client().explain_delivery(room.id, &name_of(scope), Sequence(sequence)).await;
             let why = self.site.insist(explain).await?;
             let blocker = stored.get(&why.behind_sequence).filter(|blocker| !blocker.was_gone_at(drain.asked));
-            let known = match (why.state(), blocker) {
-                (State::New | State::Waiting, _) if drain.shown.waiting >= self.site.limits.waiting => {
-                    Some(KnownFault::WaitingJobsHoldAll)
-                }
-                (State::BehindKey, None) => Some(KnownFault::DeletedJobHoldsKey),
-                (State::BehindKey, Some(blocker)) if self.awaits_retry(drain, blocker) => continue,
-                (State::BehindKey, Some(it)) if !room.promises(user, it) => Some(KnownFault::UnreadableJobHoldsKey),
-                _ => None,
-            };
-            let what = format!("the job {sent:?} is not done: {why:?}");
-            findings.push((Broken { rule: Rule::Progress, what }, known));
-            if why.state() == State::New {
-                break;
+            if !blocker.is_some_and(|blocker| self.awaits_retry(drain, blocker) || self.awaits_key(drain, blocker)) {
+                return Ok(Some(Broken {
+                    rule: Rule::Progress,
+                    what: format!("the job {sent:?} is not done: {why:?}"),
+                }));
             }
         }
-        Ok(findings)
+        Ok(None)
+    }
+
+    /// Returns whether the user may lack the key of a job, but could still be given it.
+    fn awaits_key(&self, drain: &Drain, sent: &Sent) -> bool {
+        let room = &self.model.rooms[&drain.place];
+        let has_right =
+            self.entitled[&sent.number].contains(&drain.user) || room.protection == Protection::SharedHistory;
+        has_right && !room.promises(drain.user, sent)
     }
 
     fn awaits_retry(&self, drain: &Drain, sent: &Sent) -> bool {
         drain.expected.terms.slow_retry && self.journal.lock().failed.contains(&(drain.user, drain.scope, sent.number))
     }
 
-    fn wrong_counts(&self, drain: &Drain) -> Option<Finding> {
+    fn wrong_counts(&self, drain: &Drain) -> Option<Broken> {
         let Drain { shown, dead, .. } = drain;
         let room = &self.model.rooms[&drain.place];
         let mut live = room.stored();
@@ -167,9 +171,7 @@ impl World {
             return None;
         }
 
-        let gone = room.messages.values().filter(|sent| sent.was_gone_at(drain.asked) || sent.is_pending()).count();
-        let is_known = gone > 0 && shown.unacked as usize <= open + gone && shown.dead as usize == dead.len();
         let what = format!("expected at most {open} unacknowledged jobs and the dead letters {dead:?} in {shown:?}");
-        Some((Broken { rule: Rule::Counts, what }, is_known.then_some(KnownFault::DeletedJobCounted)))
+        Some(Broken { rule: Rule::Counts, what })
     }
 }
