@@ -76,6 +76,8 @@ impl<E: Env> Shards<E> {
         let log_ms = self.log_time_now(group);
         let agreed_ms = self.agreed_ms(group)?.unwrap_or(0);
         let authors = self.group(group)?.view(|machine| machine.due_authors(log_ms, agreed_ms));
+        let quotas = (!authors.is_empty()).then(|| self.meta().view(|machine| machine.quotas()));
+        let quotas = quotas.filter(|quotas| !quotas.rooms.is_empty());
         let mut revoked_devices = Vec::new();
         for (user, device) in authors {
             let (Ok(user), Ok(id)) = (user.parse(), DeviceId::from_bytes(&device)) else { continue };
@@ -86,7 +88,7 @@ impl<E: Env> Shards<E> {
             }
         }
         let ceiling_ms = self.rewind_to(group)?.unwrap_or(0);
-        let tick = StateTick { log_ms, agreed_ms, revoked_devices, ceiling_ms };
+        let tick = StateTick { log_ms, agreed_ms, revoked_devices, ceiling_ms, quotas };
         self.propose_and_see(group, Command::StateTick(tick)).await.map(drop)
     }
 

@@ -94,7 +94,7 @@ pub enum ConsumerCommand {
     ///
     /// Use it for messages that always fail, or whose key is lost. It also drops the dead letters before that sequence.
     /// Unlike `consumer reset`, it delivers nothing again. In a work queue (`--retain work`), the room then deletes these
-    /// messages unless another consumer needs them.
+    /// messages if you may purge it and no other consumer needs them.
     #[command(
         before_help = "Examples:\n  unibusctl consumer skip jobs.in workers --before 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"

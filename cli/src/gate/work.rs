@@ -75,9 +75,11 @@ pub async fn put(
         Some(from) => Some(from.resolve(room.bus.client(), room.id).await.during(format!("put consumer {name}"))?),
         None => None,
     };
-    let put = room.bus.change_consumer(room.id, name.as_str(), ConsumerSettings::default(), start, moves);
-    let (consumer, created) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
-    Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": created })))
+    // No token may purge, whatever the gate's user may.
+    let client = room.bus.client().keeping_skipped_jobs();
+    let put = client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
+    let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
+    Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created })))
 }
 
 /// Delivers messages, as soon as there is one.

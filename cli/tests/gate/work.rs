@@ -163,3 +163,19 @@ fn a_thousand_streams_take_little_memory() {
     drop(gate);
     assert!(streams[0].read_line(&mut line).is_ok());
 }
+
+#[test]
+fn a_token_cannot_delete_waiting_jobs_by_skipping_them() {
+    let node = Node::start();
+    node.ok("room create ops.jobs --retain work && seq 2 | u pub ops.jobs --lines");
+    let gate = Gate::start(&node, "");
+
+    gate.send("PUT", "/rooms/ops.jobs/consumers/late?from=latest", &[], b"").json(200);
+    // Long enough for a tick, which would delete the jobs.
+    node.ok("pub ops.jobs third --in 2s && u consume ops.jobs late --count 1");
+
+    assert_eq!(
+        node.ok("consumer put ops.jobs all >/dev/null && u consume ops.jobs all --until-empty -- cat"),
+        "12third"
+    );
+}

@@ -216,3 +216,15 @@ fn nodes_keep_their_phrases_for_a_revoked_user() {
         assert!(error.code == ErrorCode::Forbidden && error.message.contains(phrase), "{error}");
     }
 }
+
+#[test]
+fn jobs_that_a_later_member_defers_go_to_an_earlier_one_at_once() {
+    let node = Node::start();
+    node.ok("room create jobs.in && seq 5 | u pub jobs.in --lines && u service new billing --room jobs.in");
+    node.ok("consumer put jobs.in w --from earliest --share billing");
+
+    let said = shell(&node, "svc consume jobs.in w --owner alice --until-empty -- cat");
+
+    assert_eq!((said.code, &*said.out), (Some(3), ""), "{}", said.err);
+    assert_eq!(node.ok("consume jobs.in w --until-empty -- cat"), "12345");
+}

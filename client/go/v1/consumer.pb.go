@@ -734,7 +734,9 @@ type PutConsumerRequest struct {
 	// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
 	Sharing *Sharing `protobuf:"bytes,11,opt,name=sharing,proto3" json:"sharing,omitempty"`
 	// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
-	Rate          *Rate `protobuf:"bytes,12,opt,name=rate,proto3" json:"rate,omitempty"`
+	Rate *Rate `protobuf:"bytes,12,opt,name=rate,proto3" json:"rate,omitempty"`
+	// A work queue keeps the jobs that this request skips, even if the caller may purge it. Ignored below feature level 13.
+	KeepsSkipped  bool `protobuf:"varint,13,opt,name=keeps_skipped,json=keepsSkipped,proto3" json:"keeps_skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -851,6 +853,13 @@ func (x *PutConsumerRequest) GetRate() *Rate {
 		return x.Rate
 	}
 	return nil
+}
+
+func (x *PutConsumerRequest) GetKeepsSkipped() bool {
+	if x != nil {
+		return x.KeepsSkipped
+	}
+	return false
 }
 
 // The consumer after the request.
@@ -2583,7 +2592,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\tset_aside\x18\x16 \x01(\x04R\bsetAside\x12\x1b\n" +
 	"\tmissed_ms\x18\x17 \x01(\x04R\bmissedMs\"\x1f\n" +
 	"\aSharing\x12\x14\n" +
-	"\x05users\x18\x01 \x03(\tR\x05users\"\xbd\x03\n" +
+	"\x05users\x18\x01 \x03(\tR\x05users\"\xe2\x03\n" +
 	"\x12PutConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -2600,7 +2609,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"key_header\x18\n" +
 	" \x01(\tR\tkeyHeader\x12,\n" +
 	"\asharing\x18\v \x01(\v2\x12.unibus.v1.SharingR\asharing\x12#\n" +
-	"\x04rate\x18\f \x01(\v2\x0f.unibus.v1.RateR\x04rateB\t\n" +
+	"\x04rate\x18\f \x01(\v2\x0f.unibus.v1.RateR\x04rate\x12#\n" +
+	"\rkeeps_skipped\x18\r \x01(\bR\fkeepsSkippedB\t\n" +
 	"\a_paused\"\x93\x01\n" +
 	"\x13PutConsumerResponse\x12/\n" +
 	"\bconsumer\x18\x01 \x01(\v2\x13.unibus.v1.ConsumerR\bconsumer\x12\x18\n" +

@@ -22,6 +22,8 @@ pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) core: Arc<Core<P>>,
     /// The user whose consumers this handle's calls name; `None`: its own user.
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
+    /// Moving a consumer deletes no jobs, even if the user may purge.
+    pub(crate) keeps_skipped: bool,
     /// The pins that guard and record what this handle signs, if it belongs to a sealer.
     pub(crate) pins: Option<Arc<dyn Pins>>,
     /// The roster that was changed last, so that a series of changes does not read it again for each.
@@ -33,6 +35,7 @@ impl<P: Platform> Clone for Client<P> {
         Self {
             core: self.core.clone(),
             consumers_of: self.consumers_of.clone(),
+            keeps_skipped: self.keeps_skipped,
             pins: self.pins.clone(),
             last_chain: self.last_chain.clone(),
         }
@@ -63,6 +66,7 @@ impl<P: Platform> Client<P> {
         Self {
             core: Arc::new(Core::new(platform, config, identity)),
             consumers_of: None,
+            keeps_skipped: false,
             pins: None,
             last_chain: Arc::default(),
         }

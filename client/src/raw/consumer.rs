@@ -93,6 +93,12 @@ impl<P: Platform> Client<P> {
         Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
     }
 
+    /// The same client, for a program that acts for callers with fewer rights. A work queue keeps the jobs that its
+    /// [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
+    pub fn keeping_skipped_jobs(&self) -> Self {
+        Self { keeps_skipped: true, ..self.clone() }
+    }
+
     /// The user whose consumers this client names, unless that is its own.
     pub fn consumers_of(&self) -> Option<&Handle> {
         self.consumers_of.as_deref()
@@ -163,6 +169,7 @@ impl<P: Platform> Client<P> {
             keeps_unset: true,
             moves,
             key_header: key.into(),
+            keeps_skipped: self.keeps_skipped,
             ..v1::PutConsumerRequest::default()
         };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;

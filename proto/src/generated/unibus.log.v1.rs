@@ -957,6 +957,9 @@ pub struct ConsumerFetch {
     /// The deliveries count without a confirmation. Known from level 13 on.
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
+    /// Declined entries from this sequence on are due at once, because the worker can read them. Known from level 13 on.
+    #[prost(uint64, optional, tag = "6")]
+    pub takes_declined_from: ::core::option::Option<u64>,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1001,6 +1004,9 @@ pub struct ConsumerAck {
     /// Failed entries may wait for longer than an hour. Known from level 13 on.
     #[prost(bool, tag = "14")]
     pub long_delays: bool,
+    /// With `unreadable`: the sequence at which the worker's user became a member. Known from level 13 on.
+    #[prost(uint64, tag = "15")]
+    pub member_since: u64,
 }
 /// The answer to a command: the same on every replica.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1261,7 +1267,7 @@ pub struct LockRenew {
     pub user: ::prost::alloc::string::String,
 }
 /// Handles the deadlines of the rooms' state.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StateTick {
     /// Handles durations up to this log time, and not beyond that of the entry.
     #[prost(uint64, tag = "1")]
@@ -1274,8 +1280,11 @@ pub struct StateTick {
     pub revoked_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// A time that most clocks are known not to have passed; 0 = unknown. Repeating schedules that were planned well after
     /// it go back to it. Known from level 13 on.
-    #[prost(uint64, tag = "35")]
+    #[prost(uint64, tag = "4")]
     pub ceiling_ms: u64,
+    /// The cluster's quotas, if it has some and schedules are due. Known from level 13 on.
+    #[prost(message, optional, tag = "5")]
+    pub quotas: ::core::option::Option<super::super::v1::Quotas>,
 }
 /// The locks that were held when a room was removed. No room with its subject grants them while their holders may run.
 #[derive(Clone, PartialEq, ::prost::Message)]

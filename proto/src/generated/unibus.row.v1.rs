@@ -806,6 +806,9 @@ pub struct ConsumerRow {
     /// Log time at which retention last added to `missed`; 0 = never.
     #[prost(uint64, tag = "21")]
     pub missed_ms: u64,
+    /// Entries that a worker has deferred because they precede its user's membership, ascending.
+    #[prost(message, repeated, tag = "22")]
+    pub declined: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
 }
 /// A summary of rows that a consumer has set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

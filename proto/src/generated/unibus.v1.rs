@@ -6281,6 +6281,9 @@ pub struct PutConsumerRequest {
     /// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
     #[prost(message, optional, tag = "12")]
     pub rate: ::core::option::Option<Rate>,
+    /// A work queue keeps the jobs that this request skips, even if the caller may purge it. Ignored below feature level 13.
+    #[prost(bool, tag = "13")]
+    pub keeps_skipped: bool,
 }
 /// The consumer after the request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

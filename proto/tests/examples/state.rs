@@ -84,7 +84,12 @@ pub fn commands() -> Vec<Command> {
             request: Some(RenewLockRequest { room_id: id(2), fence }),
             user: "alice".into(),
         }),
-        Command::StateTick(StateTick { log_ms: AT, agreed_ms: AT + 1, revoked_devices: vec![id(1)], ceiling_ms: 0 }),
+        Command::StateTick(StateTick {
+            log_ms: AT,
+            agreed_ms: AT + 1,
+            revoked_devices: vec![id(1)],
+            ..StateTick::default()
+        }),
         Command::LocksOrphaned(LocksOrphaned {
             subject: "a.b".into(),
             locks: vec![OrphanedLock { name_hash: 7, remaining_ms: 15_000 }],

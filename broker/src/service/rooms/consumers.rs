@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, StoredDelivery, is_search};
+use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -82,6 +82,17 @@ impl Asked {
         Some(ConsumerRef { room_id, user, name })
     }
 
+    /// The sequence at which the caller became a member, in an encrypted room.
+    fn member_since(&self) -> Option<u64> {
+        let is_encrypted = self.access.row.policy.is_some_and(|policy| policy.encrypt);
+        self.access.may.member.as_ref().filter(|_| is_encrypted).map(|member| member.since_sequence)
+    }
+
+    /// The same, if the workers of later members have declined jobs from there on.
+    fn takes_declined_from<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
+        self.member_since().filter(|since| machine.has_declined(self.access.room, (&self.user, &self.name), *since))
+    }
+
     fn not_found(&self) -> Failure {
         let has = if self.user == self.actor { "you have".into() } else { format!("{} has", self.user) };
         let message =
@@ -129,10 +140,10 @@ impl<E: Env> Service<E> {
         ))
     }
 
-    /// Returns whether a work queue keeps the jobs that this caller skips, because the caller may not purge it.
-    fn keeps_skipped(&self, Asked { access, actor, .. }: &Asked) -> bool {
+    /// Returns whether a work queue keeps the jobs that this caller skips, on request or because the caller may not purge it.
+    fn keeps_skipped(&self, Asked { access, actor, .. }: &Asked, is_wanted: bool) -> bool {
         let may_purge = access.may.manage && self.check_member_key(actor, access).is_ok();
-        !may_purge && self.shards().feature_level() >= JOBS_LEVEL
+        (is_wanted || !may_purge) && self.shards().feature_level() >= JOBS_LEVEL
     }
 
     /// Creates a consumer, or changes it.
@@ -173,7 +184,7 @@ impl<E: Env> Service<E> {
             sharing: request.sharing,
             rate: request.rate,
             key_header: request.key_header,
-            keeps_skipped: self.keeps_skipped(&asked),
+            keeps_skipped: self.keeps_skipped(&asked, request.keeps_skipped),
         };
         match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
@@ -385,7 +396,15 @@ impl<E: Env> Service<E> {
         let mut response = FetchResponse::default();
         while self.until_ready(&asked, fetch_id, ends, patience).await? {
             let keys = self.next_keys(access, (user, name), looked_at).await?;
-            let fetch = ConsumerFetch { consumer: asked.reference(), count_max, keys, fetch_id, confirmed };
+            let takes_declined_from = replica.view(|machine| asked.takes_declined_from(machine));
+            let fetch = ConsumerFetch {
+                consumer: asked.reference(),
+                count_max,
+                keys,
+                fetch_id,
+                confirmed,
+                takes_declined_from,
+            };
             let fetched = match self.shards().propose_and_see(asked.access.shard, Command::ConsumerFetch(fetch)).await?
             {
                 (_, Reply::Fetched(fetched)) => fetched,
@@ -456,9 +475,10 @@ impl<E: Env> Service<E> {
             reasons,
             fetch_id,
             history,
-            keeps_skipped: skips && self.keeps_skipped(asked),
+            keeps_skipped: skips && self.keeps_skipped(asked, false),
             unreadable,
             set_aside: set_aside.clone(),
+            member_since: asked.member_since().filter(|_| unreadable).unwrap_or(0),
             long_delays: long_delays && knows_jobs,
         };
         self.shards().propose(access.shard, Command::ConsumerAck(ack)).await?;
@@ -469,7 +489,7 @@ impl<E: Env> Service<E> {
     /// this node's clock, it waits for `patience` more.
     async fn until_ready(
         &self,
-        Asked { access, user, name, .. }: &Asked,
+        asked @ Asked { access, user, name, .. }: &Asked,
         fetch_id: u64,
         ends: InstantOf<E>,
         patience: Duration,
@@ -481,6 +501,7 @@ impl<E: Env> Service<E> {
             let pause = match replica.view(|machine| machine.fetch_ready_ms(access.room, user, name, fetch_id)) {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
+                Some(_) if replica.view(|machine| asked.takes_declined_from(machine)).is_some() => return Ok(true),
                 Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(access.shard))),
             };
             if pause.is_zero() {

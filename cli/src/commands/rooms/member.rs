@@ -171,7 +171,7 @@ fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> Str
             let (keys, devices) = (count(keys as u64, "key"), count(devices as u64, "device"));
             format!(
                 "shared {keys} with {devices}{more}, so that the member can decrypt messages that were published \
-                 before the member joined the room"
+                 before the member joined the room, while it shared its history"
             )
         }
     }

@@ -50,7 +50,7 @@ impl fmt::Display for Notice {
         match self {
             Self::SetAside { subject, sequences: Range { start, end } } => write!(
                 f,
-                "the jobs of {subject} between the sequences {start} and {end} are set aside unacknowledged: they were \
+                "the jobs of {subject} after sequence {start} and before {end} are set aside unacknowledged: they were \
                  encrypted while this user was not a member; if they still have to be done, a user who was a member then \
                  must consume them, and a work queue keeps them until that happens or they are purged"
             ),

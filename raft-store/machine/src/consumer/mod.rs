@@ -207,7 +207,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     if let Some(first) = first_skipped {
         // A move backwards takes a skip back.
         row.skipped_to = row.skipped_to.min(next_sequence);
-        set_aside::take_back(&mut row, next_sequence);
+        set_aside::truncate(&mut row.set_aside, next_sequence);
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
@@ -296,6 +296,9 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
         dead::forget_below(step.rows, &id, &mut cursor.row, &room);
         cursor.forget_below(&room);
     }
+    if let Some(from) = fetch.takes_declined_from {
+        set_aside::take_declined(step.rows, &id, &mut cursor, from)?;
+    }
     cursor.new_end = dead::skip(step.rows, &id, &mut cursor.row);
 
     let mut runs = cursor.repeat();
@@ -345,6 +348,7 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
     ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
     ack.reasons.iter().for_each(|reason| dead::note(step.rows, &id, &cursor, reason));
     ack.set_aside.iter().for_each(|range| set_aside::apply(step, &id, &mut cursor, &room, range));
+    set_aside::decline(&mut cursor, &ack.settlements, ack.member_since);
     if step.knows_jobs() {
         deleted::pass_floor(step, &id, &mut cursor, &room);
     } else {

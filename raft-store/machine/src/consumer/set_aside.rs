@@ -1,12 +1,17 @@
 //! Jobs from outside the membership. When a worker lacks the key of a job that was published while none of the
 //! consumer's users was a member, the consumer passes that whole time at once. It does so like a user who may not purge,
 //! so a work queue keeps the jobs for somebody who can read them.
+//!
+//! If another user of a shared consumer was a member then, the job is only *declined*: it is deferred, but not for the
+//! workers of a user who has been a member for long enough.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::row::{ConsumerRow, MemberRow, RoomRow, RosterRow};
-use unibus_proto::v1::{RoomPolicy, RosterEvent, RosterOp, SequenceRange, Settlement};
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{Reject, RoomPolicy, RosterEvent, RosterOp, SequenceRange, Settlement};
 
 use super::cursor::Cursor;
 use super::{ConsumerId, settled, waiting, work_queue};
@@ -16,7 +21,7 @@ use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Ranges that a consumer remembers in order to explain them. Each is a time between two memberships.
+/// Ranges of each kind that a consumer remembers. An older one is not explained any more, or waits for its delay.
 const RANGES_MAX: usize = 32;
 
 /// Passes the unfinished entries of a range. Dead letters stay.
@@ -37,8 +42,37 @@ pub(super) fn apply<R: Rows>(
     waiting::remove(step.rows, id, cursor, Some(start..end), step.limits.tick_rows);
     cursor.row.next_sequence = cursor.row.next_sequence.max(end);
     work_queue::note_skipped(step.rows, (id.room, room), &mut cursor.row, start..end);
+    insert(&mut cursor.row.set_aside, start..end);
+}
 
-    let ranges = &mut cursor.row.set_aside;
+/// Notes those of the deferred entries that precede the worker's membership.
+pub(super) fn decline(cursor: &mut Cursor, settlements: &[Settlement], member_since: u64) {
+    for range in settlements.iter().map(settled).filter(|range| range.start < member_since) {
+        insert(&mut cursor.row.declined, range.start..range.end.min(member_since));
+    }
+    let acked_to = cursor.acked_to();
+    cursor.row.declined.retain(|range| range.end > acked_to);
+}
+
+/// Ends the delay of the declined entries from a sequence on.
+pub(super) fn take_declined<R: Rows>(
+    rows: &mut R,
+    id: &ConsumerId,
+    cursor: &mut Cursor,
+    from: u64,
+) -> Result<(), Reject> {
+    let mut due = Vec::new();
+    for range in cursor.row.declined.clone().into_iter().filter(|range| range.end > from) {
+        let first_sequence = range.start.max(from);
+        let count = u32::try_from(range.end - first_sequence).unwrap_or(u32::MAX);
+        cursor.hasten(first_sequence, range.end);
+        due.push(Settlement { first_sequence, count, outcome: Outcome::Due.into(), ..Settlement::default() });
+    }
+    truncate(&mut cursor.row.declined, from);
+    waiting::settle(rows, id, cursor, &due)
+}
+
+fn insert(ranges: &mut Vec<SequenceRange>, Range { start, end }: Range<u64>) {
     let overlapping = ranges.extract_if(.., |other| other.start <= end && start <= other.end);
     let joined = overlapping.fold(SequenceRange { start, end }, |one, other| SequenceRange {
         start: one.start.min(other.start),
@@ -48,10 +82,10 @@ pub(super) fn apply<R: Rows>(
     ranges.drain(..ranges.len().saturating_sub(RANGES_MAX));
 }
 
-/// Forgets the entries from `next_sequence` on, which a consumer that has moved back delivers again.
-pub(super) fn take_back(row: &mut ConsumerRow, next_sequence: u64) {
-    row.set_aside.retain(|range| range.start < next_sequence);
-    row.set_aside.iter_mut().for_each(|range| range.end = range.end.min(next_sequence));
+/// Forgets the entries from `end` on.
+pub(super) fn truncate(ranges: &mut Vec<SequenceRange>, end: u64) {
+    ranges.retain(|range| range.start < end);
+    ranges.iter_mut().for_each(|range| range.end = range.end.min(end));
 }
 
 /// The number of jobs that are set aside and still stored.

@@ -211,6 +211,12 @@ impl<R: Rows> Machine<R> {
         self.consumer_row(room, user, name).is_some_and(|(_, row)| row.overflow.is_some())
     }
 
+    /// Returns whether later members have declined entries of a consumer from a sequence on (shard).
+    pub fn has_declined(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), from: u64) -> bool {
+        let row = self.consumer_row(room, user, name).map(|(_, row)| row).unwrap_or_default();
+        !row.paused && row.declined.last().is_some_and(|range| range.end > from)
+    }
+
     /// The number of jobs that a consumer has missed, if retention has added to it recently (shard).
     pub fn recently_missed(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), now_ms: u64) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;

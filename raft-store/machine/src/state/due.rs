@@ -113,7 +113,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
                         rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a deadline has its entry");
                     bytes += bytes_of(&entry);
                     match kind {
-                        SCHEDULE => schedule::fire(step, &mut state, &entry, now_ms, &tick.revoked_devices),
+                        SCHEDULE => schedule::fire(step, &mut state, &entry, now_ms, tick),
                         _ => state.expire(step, &entry),
                     }
                 }

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 use unibus_proto::id::RoomId;
+use unibus_proto::log::StateTick;
 use unibus_proto::row::RoomRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::firing_headers;
@@ -22,6 +23,10 @@ use crate::room::timeline::{Appender, Sender};
 use crate::room::{access, closing, retention};
 use crate::rows::{self, Rows};
 use crate::step::Step;
+
+/// A firing cannot wait for space, and a bounded queue is often full. So schedules go on until a room has twice its quota
+/// and these bytes more, which leaves a small quota space for the messages that publishers have in flight.
+const QUOTA_MARGIN_BYTES: u64 = 16 << 20;
 
 /// The first time at which a new schedule fires. It continues an old one with the same repeating times, so that putting
 /// it again neither repeats nor skips an occurrence.
@@ -88,10 +93,10 @@ pub(super) fn fire<R: Rows>(
     state: &mut RoomState,
     entry: &StateEntry,
     now_ms: u64,
-    revoked: &[Bytes],
+    tick: &StateTick,
 ) {
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(state.id)).expect("a schedule has its room");
-    if let Some(suspended) = obstacle(step.rows, (state.id, &room), entry, revoked) {
+    if let Some(suspended) = obstacle(step.rows, (state.id, &room), entry, tick) {
         return state.replace(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
     }
 
@@ -118,23 +123,21 @@ pub(super) fn fire<R: Rows>(
 }
 
 /// The reason why a schedule may no longer fire.
-fn obstacle<R: Rows>(
-    rows: &R,
-    (id, room): (RoomId, &RoomRow),
-    entry: &StateEntry,
-    revoked: &[Bytes],
-) -> Option<String> {
+fn obstacle<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), entry: &StateEntry, tick: &StateTick) -> Option<String> {
     let user = &entry.user;
     let access = access::in_room(rows, id, room, user);
     let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
+    let quota = tick.quotas.as_ref().and_then(|quotas| quotas.limit(&room.subject, room.policy));
     if closing::is_closed(room) {
         Some("the room was removed".into())
     } else if !access.writes_state(room) {
         Some(format!("{user} may no longer publish in the room"))
-    } else if revoked.contains(&entry.device_id) {
+    } else if tick.revoked_devices.contains(&entry.device_id) {
         Some(format!("the device of {user} that put it was revoked"))
     } else if is_encrypted && keyring_of(Some(entry)).is_empty() {
         Some("it was put before the room was encrypted".into())
+    } else if quota.is_some_and(|quota| room.size_bytes.saturating_sub(QUOTA_MARGIN_BYTES) / 2 > quota) {
+        Some("the room had grown to more than twice its quota".into())
     } else {
         None
     }

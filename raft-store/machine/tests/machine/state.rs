@@ -121,7 +121,7 @@ impl Scene {
     /// Sets all clocks to a time, which may be in the past, and ticks once.
     fn tick_at(&mut self, agreed_ms: u64) -> Vec<String> {
         self.log.at_ms = agreed_ms;
-        let tick = StateTick { log_ms: agreed_ms, agreed_ms, revoked_devices: Vec::new(), ceiling_ms: agreed_ms };
+        let tick = StateTick { log_ms: agreed_ms, agreed_ms, ceiling_ms: agreed_ms, ..Default::default() };
         let mut published = Vec::new();
         for event in self.log.apply(Command::StateTick(tick)).events {
             let Event::Appended { deliveries, .. } = event else { continue };
@@ -703,4 +703,20 @@ fn a_removed_room_has_values_until_its_last_tick_which_needs_another_wipe() {
 
     assert!(!scene.log.machine.has_values(room_id(ROOM)));
     assert!(scene.log.machine.needs_wipe(scene.log.at_ms));
+}
+
+#[test]
+fn a_schedule_fires_in_a_full_room_but_cannot_fill_the_disks() {
+    let mut scene = Scene::new();
+    let terms = StateTerms { timetable: Some(Timetable { times: Some(Times::EveryMs(SECOND)) }), ..Default::default() };
+    scene.write(with(StateKind::Schedule, "flood", terms, vec![0; 60_000]));
+    let quotas = Quotas { rooms: vec![RoomQuota { filter: ">".into(), size_bytes: 1 << 20 }], rooms_per_user: 0 };
+
+    for second in 2..500 {
+        let tick = StateTick { agreed_ms: second * SECOND, quotas: Some(quotas.clone()), ..Default::default() };
+        scene.log.apply_unchecked(Command::StateTick(tick));
+    }
+
+    assert_eq!(scene.log.machine.room(room_id(ROOM)).unwrap().size_bytes >> 20, 18);
+    assert!(scene.entry(StateKind::Schedule, "flood").unwrap().suspended.contains("quota"));
 }

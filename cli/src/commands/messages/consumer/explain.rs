@@ -138,7 +138,8 @@ fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'s
         ),
         State::Done => (
             "done",
-            "it was acknowledged, or it holds no job, or the consumer began after it or was reset past it".into(),
+            "it was acknowledged, has expired or holds no job, or the consumer began after it or was reset past it"
+                .into(),
         ),
         State::Deleted => ("deleted", "the room's retention, a purge or its time to live has deleted it".into()),
         State::Unspecified => ("unknown", "this version of unibusctl does not know its state; upgrade it".into()),
