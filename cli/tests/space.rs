@@ -78,3 +78,23 @@ fn quotas_survive_other_policies_and_export_and_apply() {
     dev.ok("unibusctl apply org.toml");
     assert_eq!(dev.ok("unibusctl policy show"), shown);
 }
+
+#[test]
+fn a_request_to_a_full_room_names_the_quota() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create rpc --plaintext && seq 500 | unibusctl pub rpc --lines");
+    dev.ok("unibusctl policy quota rpc --room-bytes 1KiB");
+
+    let said = dev.ok("! unibusctl --timeout 4s request rpc hello 2>&1");
+    assert!(said.contains("no space left in its quota") && !said.contains("replier"), "{said}");
+}
+
+#[test]
+fn a_check_that_may_create_no_room_is_unknown() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new logger && unibusctl policy quota --rooms-per-user 1");
+
+    let said = dev.ok(&format!("{LOGGER} room create one >/dev/null; {LOGGER} check || echo exit $?"));
+    assert!(said.starts_with("UNKNOWN: ") && said.ends_with("exit 3\n"), "{said}");
+    assert!(said.contains("the quota for each user is 1"), "{said}");
+}

@@ -91,8 +91,9 @@ func (u *upload) check(size uint64) error {
 	if bytes > u.quota {
 		code = fault.QuotaExceeded
 	}
-	const problem = "put %.80q: found at least %d bytes, but the room has used %d bytes of its quota of %d"
-	err := fault.New(code, problem, u.blob.Name, size, u.used, u.quota)
+	const problem = "put %.80q: found at least %d bytes, which need %d bytes with the overhead of its parts and its " +
+		"message, but the room has used %d bytes of its quota of %d"
+	err := fault.New(code, problem, u.blob.Name, size, bytes, u.used, u.quota)
 	return fault.Advise(err, "ask an admin of the cluster for a larger quota")
 }
 

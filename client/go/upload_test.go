@@ -32,6 +32,7 @@ func TestAFileThatWouldFillTheQuotaLeavesNoParts(t *testing.T) {
 	_, err := s.room.PutFile(s.ctx, "second", bytes.NewBuffer(make([]byte, 900<<10)))
 
 	fails(t, err, ErrDiskFull, "quota")
+	fails(t, err, ErrDiskFull, "bytes with the overhead")
 	ok(s.room.PutFile(s.ctx, "third", bytes.NewBuffer(make([]byte, 400<<10))))
 }
 

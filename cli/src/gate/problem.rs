@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
-use unibus_client::Error;
 use unibus_client::state::StateError;
+use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Retry};
 
 use super::condition::{ABSENT, etag};
@@ -123,6 +123,8 @@ impl From<Failure> for Problem {
         let status = match status(code) {
             // An earlier attempt had no answer, so this refusal does not mean that nothing happened.
             _ if failure.retry == "same_id" && code != ErrorCode::Internal => StatusCode::GATEWAY_TIMEOUT,
+            // Not 429, which HTTP clients repeat.
+            _ if Reason::FileTooLarge.is_in(&failure.message) => StatusCode::PAYLOAD_TOO_LARGE,
             status => status,
         };
         Self { status, failure: failure.into(), retry_after: is_safe.then_some(RETRY_AFTER) }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use bytes::Bytes;
 use serde_json::json;
 use unibus_client::headers::{REACTION_TO, REPLY_TO, THREAD, TO};
-use unibus_client::{Ack, Message};
+use unibus_client::{Ack, ErrorCode, Message, Reason};
 use unibus_proto::limits::{
     BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
 };
@@ -18,6 +18,7 @@ use super::config::Verb;
 use super::problem::Problem;
 use super::request::{Options, subject, unquoted};
 use super::routes::{Answered, object};
+use crate::exit::{Failure, Happened};
 use crate::parse;
 use crate::rooms::writer::Published;
 use crate::time::rfc3339;
@@ -54,10 +55,12 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     let bodies = if is_lines { lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
-    let published @ Published { first, last, .. } = match key {
-        None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await?,
-        Some(key) => gate.rooms.publish_once(&room, &key_of_token(&token.name, key).into(), messages, ttl).await?,
+    let sent = match key {
+        None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await,
+        Some(key) => gate.rooms.publish_once(&room, &key_of_token(&token.name, key).into(), messages, ttl).await,
     };
+    let published @ Published { first, last, .. } =
+        sent.map_err(|failure| problem_of(failure, count, key.is_some()))?;
     let sequence = |ack: &Ack| (ack.sequence.0 > 0).then_some(ack.sequence.0);
     let mut value = json!({
         "subject": room.as_str(),
@@ -73,6 +76,24 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
         value["sent_to"] = nodes.into();
     }
     Ok(object("stored", published.with_content(value)))
+}
+
+/// The answer to a failed publish of `count` messages. The SDK reports a partly stored batch as an unknown outcome.
+fn problem_of(failure: Failure, count: usize, has_key: bool) -> Problem {
+    let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
+    if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
+        return failure.into();
+    }
+    let (retry, remedy) = match has_key {
+        true => ("same_id", "once there is space, repeat the request with the same Idempotency-Key to store the rest"),
+        false => (
+            "never",
+            "the first lines are stored, so read the room and post only the rest once there is space; a request with \
+             an Idempotency-Key header can be repeated as a whole",
+        ),
+    };
+    let failure = Failure { retry, ..failure.partly() };
+    Problem::from(failure.remedy(remedy)).with_status(StatusCode::INSUFFICIENT_STORAGE)
 }
 
 /// The idempotency key of a request.

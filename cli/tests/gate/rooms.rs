@@ -548,3 +548,33 @@ fn other_content_under_its_key_does_not_finish_an_interrupted_batch() {
     }
     assert_eq!(node.ok("sub sealed --from earliest --until-end --raw"), "abc");
 }
+
+#[test]
+fn lines_that_fill_a_room_are_reported_as_partly_stored() {
+    let node = Node::start();
+    node.ok("policy quota 'full.*' --room-bytes 60KiB");
+    let gate = Gate::start(&node, "");
+    let lines = format!("{}\n", "x".repeat(1_000)).repeat(2_000);
+    let keyed: &[(&str, &str)] = &[("idempotency-key", "many")];
+
+    for (room, flags, headers, retry) in [("a", "", &keyed[..0], "never"), ("b", " --plaintext", keyed, "same_id")] {
+        node.ok(&format!("room create full.{room} --retain work{flags}"));
+        let refusal = gate.send("POST", &format!("/rooms/full.{room}?lines"), headers, lines.as_bytes()).json(507);
+        assert_eq!(refusal["happened"], "partly", "{refusal}");
+        assert_eq!(refusal["retry"], retry, "{refusal}");
+        assert!(refusal["message"].as_str().unwrap().contains("start a worker if it has no consumer"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_file_that_can_never_fit_is_too_large() {
+    let node = Node::start();
+    node.ok("room create limited");
+    node.ok("policy quota limited --room-bytes 2KiB");
+    node.ok("room create short --retain-messages 1");
+    let gate = Gate::start(&node, "");
+
+    let refusal = gate.send("PUT", "/rooms/limited/files/x", &[], b"abc").json(413);
+    assert!(refusal["message"].as_str().unwrap().contains("bytes with the overhead"), "{refusal}");
+    assert_eq!(gate.send("PUT", "/rooms/short/files/x", &[], b"abc").code(413), "QUOTA_EXCEEDED");
+}

@@ -92,6 +92,24 @@ async def test_enqueue_waits_while_the_window_is_full_and_sends_nothing_if_cance
 
 
 @in_loop
+async def test_a_full_room_does_not_hold_up_other_rooms(plain, room):
+    plain.publish(bytes(2048))
+    ctl("policy", "quota", plain.subject, "--room-bytes", "1KiB")
+    async with unibus.connect() as bus:
+        full = await bus.room(plain.subject)
+        other = await bus.room(room.subject)
+        pending = [await full.enqueue(b"x") for _ in range(4096)]
+        blocked = asyncio.ensure_future(full.enqueue(b"last"))
+        await asyncio.sleep(0)
+
+        await other.publish(b"y")
+
+        assert not blocked.done()
+        ctl("policy", "quota", plain.subject, "--room-bytes", "none")
+        await asyncio.gather(*pending, await blocked)
+
+
+@in_loop
 async def test_closing_ends_running_calls_and_refuses_later_ones(cluster, room):
     bus = await unibus.connect()
     found = await bus.room(room.subject)

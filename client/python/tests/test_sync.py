@@ -57,6 +57,21 @@ def test_a_full_window_blocks_a_thread_until_answers_come(cluster, plain):
     assert bodies(plain) == [b"x"] * 4097 + [b"last"]
 
 
+def test_a_full_room_does_not_hold_up_other_rooms(plain, room):
+    plain.publish(bytes(2048))
+    ctl("policy", "quota", plain.subject, "--room-bytes", "1KiB")
+    pending = [plain.enqueue(b"x") for _ in range(4096)]
+    with ThreadPoolExecutor(1) as pool:
+        blocked = pool.submit(plain.enqueue, b"last")
+
+        room.publish(b"y")
+
+        assert not blocked.done()
+        assert not pending[0].done()
+        ctl("policy", "quota", plain.subject, "--room-bytes", "none")
+        blocked.result(TIMEOUT).result(TIMEOUT)
+
+
 def test_a_slow_reader_holds_about_one_mebibyte_and_gets_everything(plain):
     sent = [bytes([number]) * (1 << 20) for number in range(6)]
     for body in sent:

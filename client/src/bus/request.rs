@@ -88,7 +88,8 @@ impl<P: Platform> Unibus<P> {
     /// takes extra time. Later requests reuse both, until the room has had no request for a minute.
     ///
     /// The error is `OVERLOADED` if no replier was free, in which case nothing happened, and `OUTCOME_UNKNOWN` if a
-    /// replier took the request but did not answer in time. It is `INVALID` if the room has consumers.
+    /// replier took the request but did not answer in time. It is `INVALID` if the room has consumers, and
+    /// `DISK_FULL` if the room stays full.
     ///
     /// Cancel safe for other requests. A replier may still carry out the cancelled request.
     ///
@@ -316,6 +317,10 @@ impl<P: Platform> Exchange for Call<P> {
 
     fn is_downloading(&self) -> bool {
         self.line.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
+    }
+
+    fn no_space(&self) -> Option<Error> {
+        self.line.publisher.publisher.no_space()
     }
 }
 

@@ -148,6 +148,8 @@ pub(crate) trait Exchange {
     async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error>;
     /// Returns whether a message has arrived in part.
     fn is_downloading(&self) -> bool;
+    /// The refusal of a full room or disk, if that holds the requester's messages back.
+    fn no_space(&self) -> Option<Error>;
 }
 
 /// Both directions of a room.
@@ -217,6 +219,10 @@ impl<P: Platform> Exchange for Requester<P> {
     fn is_downloading(&self) -> bool {
         self.0.subscription.is_downloading()
     }
+
+    fn no_space(&self) -> Option<Error> {
+        self.0.publisher.no_space()
+    }
 }
 
 /// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
@@ -259,6 +265,9 @@ pub(crate) async fn find_replier(
 ) -> Result<Heard, Error> {
     let offer = ask(exchange, (ASK, id, Message::default()), ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
     offer.ok_or_else(|| {
+        if let Some(refusal) = exchange.no_space() {
+            return refusal;
+        }
         let message = format!(
             "no replier offered to answer the request within {patience:?}: either no program is serving requests in \
              this room, or all of them are busy, or the timeout is too short for the network; start a replier, or \
@@ -290,8 +299,10 @@ pub(crate) async fn put_question(
         is_theirs && kind == REPLY
     };
     let answer = ask(exchange, request, REQUEST_AGAIN, ends, is_answer).await?;
-    let (_, _, message) = answer
-        .ok_or_else(|| Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}")))?;
+    let (_, _, message) = answer.ok_or_else(|| {
+        let cause = exchange.no_space().map(|refusal| format!(": {}", refusal.message)).unwrap_or_default();
+        Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}{cause}"))
+    })?;
 
     let failed = message.header(FAILED).is_some();
     if let Some(rest) = message.body.get(shown..).filter(|rest| !failed && !rest.is_empty()) {

@@ -30,6 +30,12 @@ pub enum Reason {
     RoomHasConsumers,
     /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
     RoomFull,
+    /// The user has created as many rooms as the quota allows.
+    TooManyRooms,
+    /// A file exceeds the retention or the quota of its room, even if the room is empty.
+    FileTooLarge,
+    /// The call was refused, but an earlier attempt got no answer and may have taken effect.
+    AnswerLost,
     /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
     WorkerGoesOn,
 }
@@ -45,6 +51,9 @@ impl Reason {
             Self::LocksOutOldClients => "clients of version 0.1",
             Self::RoomHasConsumers => "would receive the request and the reply",
             Self::RoomFull => "no space left in its quota",
+            Self::TooManyRooms => "the quota for each user is",
+            Self::FileTooLarge => "it is too large for",
+            Self::AnswerLost => "an earlier attempt got no answer",
             Self::WorkerGoesOn => "; the worker goes on",
         }
     }
@@ -77,6 +86,10 @@ fn without_quotes(message: &str) -> String {
 
 /// The beginning of a message about the key store, whose path follows.
 pub(crate) const KEY_STORE: &str = "keys of this device in ";
+
+/// The beginning of the error for a message that was given to a failed publisher, whose own error follows.
+pub(crate) const PUBLISHER_STOPPED: &str =
+    "this publisher has stopped after an error, so open a new publisher to continue; the error was: ";
 
 pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::NotEncrypted,
@@ -115,6 +128,13 @@ impl Error {
     /// Returns whether the error has this cause.
     pub fn has(&self, reason: Reason) -> bool {
         reason.is_in(&self.message)
+    }
+
+    /// Removes the advice to open a new publisher, for a program that replaces failed publishers on behalf of its users.
+    #[must_use]
+    pub fn for_replaced_publisher(self) -> Self {
+        let message = self.message.replacen(PUBLISHER_STOPPED, "not sent, because an earlier message has failed: ", 1);
+        Self { message, ..self }
     }
 
     /// The warning of a worker, for programs that handle it like an error.
@@ -213,6 +233,17 @@ mod tests {
     fn a_reason_survives_added_context() {
         let error = Error::lost("no answer").after_consuming_source().after_retries(std::time::Duration::from_secs(1));
         assert!(error.has(Reason::SourceConsumed) && !error.is_transient(), "{error}");
+    }
+
+    #[test]
+    fn a_lost_answer_is_a_reason() {
+        assert!(Error::new(ErrorCode::DiskFull, "full").after_lost_attempt().has(Reason::AnswerLost));
+    }
+
+    #[test]
+    fn a_replaced_publisher_does_not_ask_for_a_new_one() {
+        let error = Error::new(ErrorCode::DiskFull, format!("{PUBLISHER_STOPPED}full")).for_replaced_publisher();
+        assert_eq!(error.message, "not sent, because an earlier message has failed: full");
     }
 
     #[test]

@@ -5,7 +5,7 @@ import type { Engine } from "./engine.js";
 import { cancelled, UnibusError } from "./errors.js";
 import { abortable } from "./signals.js";
 
-/** Unanswered messages, and their bytes, at which `enqueue` waits. They fill the line and bound the memory. */
+/** Unanswered messages and bytes of a room at which `enqueue` waits. They fill the line and bound the memory. */
 const IN_FLIGHT_MAX = 4096;
 const IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024;
 
@@ -50,6 +50,7 @@ function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean }
 /** @internal Publishes to one room. */
 export class Publisher {
   readonly step: string;
+  readonly room: string;
   readonly #engine: Engine;
   readonly #to: Destination;
   /** The request for a message without options, which is encoded only once. */
@@ -58,6 +59,7 @@ export class Publisher {
   constructor(engine: Engine, to: Destination) {
     this.step = `publish to ${to.room}`;
     this.#engine = engine;
+    this.room = to.room;
     this.#to = to;
     this.#plain = JSON.stringify({ op: "publish", to });
   }
@@ -81,12 +83,21 @@ export class Publisher {
   }
 }
 
+/** The enqueued messages of one room. Each room has its own limit, so that a full room does not hold up the others. */
+interface InFlight {
+  messages: number;
+  bytes: number;
+  readonly waiters: (() => void)[];
+}
+
+function isFull(inFlight: InFlight): boolean {
+  return inFlight.messages >= IN_FLIGHT_MAX || inFlight.bytes >= IN_FLIGHT_BYTES_MAX;
+}
+
 /** @internal Limits the enqueued messages of a bus, and remembers the failures that the program has not asked for. */
 export class Backlog {
   readonly #engine: Engine;
-  #messages = 0;
-  #bytes = 0;
-  #waiters: (() => void)[] = [];
+  readonly #rooms = new Map<string, InFlight>();
   #unseenFailures = 0;
   #unseenError: UnibusError | undefined;
 
@@ -99,10 +110,13 @@ export class Backlog {
     const { signal } = checkPublish(options);
     admit(this.#engine, publisher.step, signal);
     const content = bytes(body);
-    const pending = this.#track(publisher.step, publisher.send(content, options, undefined), content.length);
+    const answer = publisher.send(content, options, undefined);
+    const inFlight = this.#rooms.get(publisher.room) ?? { messages: 0, bytes: 0, waiters: [] };
+    this.#rooms.set(publisher.room, inFlight);
+    const pending = this.#track(publisher, inFlight, answer, content.length);
 
-    if (this.#isFull()) {
-      const space = new Promise<void>((resolve) => this.#waiters.push(resolve));
+    if (isFull(inFlight)) {
+      const space = new Promise<void>((resolve) => inFlight.waiters.push(resolve));
       await abortable(space, signal, () => cancelled(publisher.step, "unknown", signal?.reason));
     }
     return pending;
@@ -118,20 +132,23 @@ export class Backlog {
     throw new UnibusError({ code, message, retry, happened: "unknown", remedy }, { cause: this.#unseenError });
   }
 
-  #track(step: string, answer: Promise<Ack>, size: number): Pending {
+  #track({ step, room }: Publisher, inFlight: InFlight, answer: Promise<Ack>, size: number): Pending {
     let isSeen = false;
     let hasFailed = false;
     const answered = (): void => {
-      this.#messages -= 1;
-      this.#bytes -= size;
-      if (this.#waiters.length > 0 && !this.#isFull()) {
-        this.#waiters.splice(0).forEach((waiter) => {
+      inFlight.messages -= 1;
+      inFlight.bytes -= size;
+      if (inFlight.messages === 0) {
+        this.#rooms.delete(room);
+      }
+      if (inFlight.waiters.length > 0 && !isFull(inFlight)) {
+        inFlight.waiters.splice(0).forEach((waiter) => {
           waiter();
         });
       }
     };
-    this.#messages += 1;
-    this.#bytes += size;
+    inFlight.messages += 1;
+    inFlight.bytes += size;
     answer.then(answered, (error: unknown) => {
       hasFailed = true;
       if (!isSeen) {
@@ -151,9 +168,5 @@ export class Backlog {
       return abortable(answer, signal, () => cancelled(step, "unknown", signal?.reason));
     };
     return { ack };
-  }
-
-  #isFull(): boolean {
-    return this.#messages >= IN_FLIGHT_MAX || this.#bytes >= IN_FLIGHT_BYTES_MAX;
   }
 }

@@ -5,7 +5,7 @@ import { inspect } from "node:util";
 
 import { connect, type Start } from "unibus";
 
-import { bus, check, duringOutage, failure, home, newRoom, newService, stored, storedTexts } from "./cluster.js";
+import { bus, check, ctl, duringOutage, failure, home, newRoom, newService, stored, storedTexts } from "./cluster.js";
 
 check("a missing profile is named, with a way to get one", async () => {
   const error = await failure(connect("nobody"));
@@ -82,6 +82,19 @@ check("enqueued messages keep their order, and a late reader gets more than one 
   await room.publish("last");
 
   assert.deepEqual(await storedTexts(room), [...bodies, "last"]);
+});
+
+check("a full room does not hold up other rooms", async () => {
+  const full = await newRoom({ encrypted: false });
+  const other = await newRoom({ encrypted: false });
+  await full.publish(Buffer.alloc(2048));
+  await ctl("policy", "quota", full.subject, "--room-bytes", "1KiB");
+  const enqueued = Promise.all(Array.from({ length: 4500 }, () => full.enqueue("x")));
+
+  await (await other.enqueue("y")).ack();
+
+  await ctl("policy", "quota", full.subject, "--room-bytes", "none");
+  await Promise.all((await enqueued).map((pending) => pending.ack()));
 });
 
 check("enqueue waits while too many bytes are in flight", async () => {

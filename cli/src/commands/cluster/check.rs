@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibus_client::{Client, Error, Item, Messages, Unibus};
+use unibus_client::{Client, Error, Item, Messages, Reason, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
@@ -43,10 +43,11 @@ impl Verdict {
         }
     }
 
-    /// The verdict on a failure: the cluster's fault is critical, this machine's is unknown.
+    /// The verdict on a failure: the cluster's fault is critical, while this machine's fault or a quota is unknown.
     fn of_failure(failure: &Failure) -> Self {
         let here = ["LOCAL", "USAGE", "INTERRUPTED"].contains(&failure.code.as_str());
-        if here { Self::Unknown } else { Self::Critical }
+        let is_quota = Reason::TooManyRooms.is_in(&failure.message) || Reason::RoomFull.is_in(&failure.message);
+        if here || is_quota { Self::Unknown } else { Self::Critical }
     }
 
     /// The verdict for people.

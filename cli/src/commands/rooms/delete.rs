@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use unibus_client::{Client, Error, MessageRef, PurgeBefore};
+use unibus_machine::STATE_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -22,6 +23,8 @@ use crate::time::rfc3339;
 const WITHIN_AN_HOUR: &str = "the deleted bytes leave the nodes' files within an hour";
 /// Interval at which a long wait says which nodes it is for.
 const REPORT: Duration = Duration::from_secs(30);
+/// Feature level from which the nodes also wipe the values of keys, locks and schedules.
+const VALUES_LEVEL: u32 = 13;
 
 /// Runs `room remove`.
 pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output) -> Result<()> {
@@ -41,8 +44,22 @@ pub async fn remove(subject: &Subject, wait: bool, global: &Global, out: Output)
     out.either("room_removed", value, || format!("{subject}\tremoved"))?;
     let done = format!("room {subject} is removed and cannot be read");
     let bytes = if wait { wiped(&client, client.begin_wipe(id).await, &done, out).await? } else { WITHIN_AN_HOUR };
+    let bytes = kept_values(&room, wait).unwrap_or_else(|| bytes.to_owned());
     out.hint(format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list"));
     Ok(())
+}
+
+/// Describes the removal of a room whose values the nodes are too old to wipe.
+fn kept_values(room: &Room, is_wiped: bool) -> Option<String> {
+    let level = room.feature_level;
+    let is_stored = room.policy.is_some_and(|policy| policy.persist);
+    let messages = if is_wiped { "have left the nodes' files" } else { "leave the nodes' files within an hour" };
+    (is_stored && (STATE_LEVEL..VALUES_LEVEL).contains(&level)).then(|| {
+        format!(
+            "the messages {messages}, but any values of keys, locks and schedules may stay there until every node is \
+             upgraded (found feature level {level}, wiping them needs {VALUES_LEVEL})"
+        )
+    })
 }
 
 /// Runs `room purge`.
@@ -149,5 +166,21 @@ async fn wait_for(client: &Client, wipe: Wipe, out: Output) -> std::result::Resu
                 state.busy.join(", ")
             ));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibus_proto::v1::RoomPolicy;
+
+    use super::*;
+
+    #[test]
+    fn a_removal_names_the_values_that_older_nodes_keep() {
+        let policy = Some(RoomPolicy { persist: true, ..RoomPolicy::default() });
+        let said = |feature_level| kept_values(&Room { feature_level, policy, ..Room::default() }, true);
+        assert!(said(VALUES_LEVEL - 1).is_some_and(|said| said.contains("may stay there")));
+        assert_eq!(said(VALUES_LEVEL), None);
+        assert_eq!(said(STATE_LEVEL - 1), None);
     }
 }

@@ -218,7 +218,7 @@ impl Lane {
                     resends.push(Queued { is_resent: true, ..queued });
                     needs_publisher.notify_one();
                 } else {
-                    queued.replies.end(stored);
+                    queued.replies.end(stored.map_err(Error::for_replaced_publisher));
                 }
             }
             resends

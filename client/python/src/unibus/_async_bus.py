@@ -152,7 +152,8 @@ class Room(BaseRoom):
         A cancelled publish may still be stored. The room stores each `id` once, which makes repeating safe.
         `reply_to` makes the message an answer to another one of this room, in that message's thread.
         """
-        return await (await self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body)))
+        request = self._publish(id, headers, ttl, reply_to)
+        return await (await self._connection.enqueue(self.subject, request, to_bytes(body)))
 
     async def enqueue(
         self,
@@ -167,7 +168,7 @@ class Room(BaseRoom):
 
         Messages with the same `ttl` are stored in the order of the calls.
         """
-        return await self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body))
+        return await self._connection.enqueue(self.subject, self._publish(id, headers, ttl, reply_to), to_bytes(body))
 
     def messages(self, *, start: Start = "latest", after: str | None = None, until_end: bool = False) -> Subscription:
         """Subscribes to the room. With `until_end`, iteration ends after the stored messages.

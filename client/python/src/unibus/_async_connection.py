@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Generator
 from typing import Any
 
@@ -21,8 +21,9 @@ class Connection:
         self.engine = Engine()
         self.unseen = Unseen()
         self._closing: asyncio.Future[Frame] | None = None
-        self._weight = 0
-        self._waiting: deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]] = deque()
+        # Both are by subject, and have no empty entries.
+        self._weights: Counter[str] = Counter()
+        self._waiting: dict[str, deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]]] = {}
         self._descriptor = self.engine.descriptor()
         # The loop refers to this object until it is closed, so the descriptor outlives its registration.
         self.loop.add_reader(self._descriptor, self._read)
@@ -30,8 +31,9 @@ class Connection:
 
     def _read(self) -> None:
         self.engine.dispatch()
-        while self._waiting and self._weight < WINDOW:
-            self._admit()
+        for room in list(self._waiting):
+            while room in self._waiting and self._weights[room] < WINDOW:
+                self._admit(room)
 
     def check_loop(self) -> None:
         if asyncio.get_running_loop() is not self.loop:
@@ -53,28 +55,32 @@ class Connection:
             self.engine.cancel(call)
         return fields_of(kind, text), body
 
-    async def enqueue(self, request: bytes, body: bytes) -> asyncio.Future[Ack]:
-        """Begins a publish behind all earlier ones, as soon as the window has space."""
+    async def enqueue(self, room: str, request: bytes, body: bytes) -> asyncio.Future[Ack]:
+        """Begins a publish behind all earlier ones of its room, as soon as the room's window has space."""
         self.check()
-        if self._weight < WINDOW and not self._waiting:
-            return self._publish(request, body)
+        if self._weights[room] < WINDOW and room not in self._waiting:
+            return self._publish(room, request, body)
         admitted: asyncio.Future[asyncio.Future[Ack]] = self.loop.create_future()
-        self._waiting.append((admitted, request, body))
+        self._waiting.setdefault(room, deque()).append((admitted, request, body))
         return await admitted
 
-    def _admit(self) -> None:
-        admitted, request, body = self._waiting.popleft()
+    def _admit(self, room: str) -> None:
+        admitted, request, body = self._waiting[room].popleft()
+        if not self._waiting[room]:
+            del self._waiting[room]
         if not admitted.cancelled():
-            admitted.set_result(self._publish(request, body))
+            admitted.set_result(self._publish(room, request, body))
 
-    def _publish(self, request: bytes, body: bytes) -> asyncio.Future[Ack]:
-        publish = Publish(self, len(body) + MESSAGE_WEIGHT)
+    def _publish(self, room: str, request: bytes, body: bytes) -> asyncio.Future[Ack]:
+        publish = Publish(self, room, len(body) + MESSAGE_WEIGHT)
         self.engine.begin(publish, request, body)
-        self._weight += publish.weight
+        self._weights[room] += publish.weight
         return publish.future
 
-    def release(self, weight: int) -> None:
-        self._weight -= weight
+    def release(self, room: str, weight: int) -> None:
+        self._weights[room] -= weight
+        if not self._weights[room]:
+            del self._weights[room]
 
     async def close(self, timeout: float) -> None:
         request = _requests.close(timeout)
@@ -102,7 +108,7 @@ class Connection:
         self.engine.is_closed = True
         try:
             while self._waiting:
-                self._admit()
+                self._admit(next(iter(self._waiting)))
             self.engine.begin(answer, request)
             # Unlike a plain `await`, this leaves the future to other callers of `close` if it is cancelled.
             await asyncio.wait([answer.future])
@@ -166,15 +172,16 @@ class AckFuture(asyncio.Future[Ack]):
 class Publish:
     """Receives the answer to a publish, which holds its share of the window even if nobody waits for it."""
 
-    __slots__ = ("_connection", "future", "weight")
+    __slots__ = ("_connection", "_room", "future", "weight")
 
-    def __init__(self, connection: Connection, weight: int) -> None:
+    def __init__(self, connection: Connection, room: str, weight: int) -> None:
+        self._room = room
         self._connection = connection
         self.future = AckFuture(connection)
         self.weight = weight
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
-        self._connection.release(self.weight)
+        self._connection.release(self._room, self.weight)
         if self.future.cancelled():
             return
         try:

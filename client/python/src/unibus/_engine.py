@@ -18,7 +18,8 @@ ITEM = 2
 # The library has no frame of this kind. It is made up for the calls that still run when the bus is closed.
 CLOSED = 3
 
-# Unanswered publishes may weigh this much, which allows four times the 1,024 messages that a room takes at once.
+# The unanswered publishes of one room may weigh this much: four times the 1,024 messages that it takes at once.
+# Each room has its own window, so that a full room does not hold up the others.
 WINDOW = 32 << 20
 # A message weighs its body and this much, so that empty ones are limited too.
 MESSAGE_WEIGHT = 8 << 10

@@ -31,6 +31,31 @@ def _read(engine: Engine) -> None:
         engine.end_calls()
 
 
+class Window:
+    """Limits the unanswered publishes of one room."""
+
+    def __init__(self) -> None:
+        # Publishers take turns to add to `sent`, and only the reading thread adds to `_answered`.
+        self.turn = threading.RLock()
+        self.sent = 0
+        self._answered = 0
+        self._is_waiting = False
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+
+    def wait_for_space(self) -> None:
+        while self.sent - self._answered >= WINDOW:
+            self._is_waiting = True
+            # An answer may have come before the flag was set, and then nobody would wake this thread.
+            if self.sent - self._answered >= WINDOW:
+                self._wakeups.get()
+
+    def release(self, weight: int) -> None:
+        self._answered += weight
+        if self._is_waiting:
+            self._is_waiting = False
+            self._wakeups.put(None)
+
+
 class Connection:
     """The calls of one bus. The engine stops when nothing refers to this object any more."""
 
@@ -38,12 +63,9 @@ class Connection:
         self.engine = Engine()
         self.unseen = Unseen()
         weakref.finalize(self, self.engine.stop).atexit = False
-        # Publishers take turns to add to `_sent`, and only the reading thread adds to `_answered`.
-        self._turn = threading.RLock()
-        self._sent = 0
-        self._answered = 0
-        self._is_waiting = False
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        # A window lives as long as a publish refers to it.
+        self._windows: weakref.WeakValueDictionary[str, Window] = weakref.WeakValueDictionary()
+        self._new_window = threading.RLock()
         self._first_close = threading.RLock()
         self._closing: SharedAnswer | None = None
         self._reader = threading.Thread(target=_read, args=[self.engine], name="unibus-results", daemon=True)
@@ -60,25 +82,19 @@ class Connection:
             self.engine.cancel(call)
         return fields_of(kind, text), body
 
-    def enqueue(self, request: bytes, body: bytes, is_awaited: bool = False) -> "Pending":
-        """Begins a publish as soon as the window has space."""
+    def enqueue(self, room: str, request: bytes, body: bytes, is_awaited: bool = False) -> "Pending":
+        """Begins a publish as soon as the room's window has space."""
         self.engine.check()
-        with self._turn:
-            while self._sent - self._answered >= WINDOW:
-                self._is_waiting = True
-                # An answer may have come before the flag was set, and then nobody would wake this thread.
-                if self._sent - self._answered >= WINDOW:
-                    self._wakeups.get()
-            publish = Publish(self, len(body) + MESSAGE_WEIGHT, is_awaited)
+        window = self._windows.get(room)
+        if window is None:
+            with self._new_window:
+                window = self._windows.setdefault(room, Window())
+        with window.turn:
+            window.wait_for_space()
+            publish = Publish(self, window, len(body) + MESSAGE_WEIGHT, is_awaited)
             self.engine.begin(publish, request, body)
-            self._sent += publish.weight
+            window.sent += publish.weight
         return Pending(publish)
-
-    def release(self, weight: int) -> None:
-        self._answered += weight
-        if self._is_waiting:
-            self._is_waiting = False
-            self._wakeups.put(None)
 
     def close(self, timeout: float) -> None:
         request = _requests.close(timeout)
@@ -145,13 +161,14 @@ class SharedAnswer:
 class Publish:
     """Receives the answer to a publish, and logs a failure that nobody has asked for."""
 
-    __slots__ = ("answer", "connection", "is_awaited", "is_seen", "unanswered", "weight")
+    __slots__ = ("answer", "connection", "is_awaited", "is_seen", "unanswered", "weight", "window")
 
-    def __init__(self, connection: Connection, weight: int, is_awaited: bool) -> None:
+    def __init__(self, connection: Connection, window: Window, weight: int, is_awaited: bool) -> None:
         self.answer: tuple[int, bytes] | None = None
         self.is_seen = False
         self.is_awaited = is_awaited
         self.connection = connection
+        self.window = window
         self.weight = weight
         self.unanswered = threading.Lock()
         self.unanswered.acquire()
@@ -164,7 +181,7 @@ class Publish:
                 self.connection.unseen.add(error.with_traceback(None))
         self.answer = (kind, text)
         self.unanswered.release()
-        self.connection.release(self.weight)
+        self.window.release(self.weight)
 
     def __del__(self) -> None:
         # Ctrl-C can interrupt the constructor before it has set anything.

@@ -145,7 +145,7 @@ class Room(BaseRoom):
         `reply_to` makes the message an answer to another one of this room, in that message's thread.
         """
         request = self._publish(id, headers, ttl, reply_to)
-        return self._connection.enqueue(request, to_bytes(body), is_awaited=True).result()
+        return self._connection.enqueue(self.subject, request, to_bytes(body), is_awaited=True).result()
 
     def enqueue(
         self,
@@ -160,7 +160,7 @@ class Room(BaseRoom):
 
         Messages with the same `ttl` are stored in the order of the calls.
         """
-        return self._connection.enqueue(self._publish(id, headers, ttl, reply_to), to_bytes(body))
+        return self._connection.enqueue(self.subject, self._publish(id, headers, ttl, reply_to), to_bytes(body))
 
     def messages(self, *, start: Start = "latest", after: str | None = None, until_end: bool = False) -> Subscription:
         """Subscribes to the room. With `until_end`, iteration ends after the stored messages.

@@ -30,17 +30,20 @@ pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64
     let Some(limit) = limit.filter(|limit| room.size_bytes.saturating_add(bytes) > *limit) else { return Ok(()) };
     let Room { subject, size_bytes, .. } = room;
     let (code, problem) = match bytes > limit {
-        true => (ErrorCode::QuotaExceeded, format!("has a quota of {limit} bytes;")),
+        true => {
+            (ErrorCode::QuotaExceeded, format!("so it is too large for room {subject}, whose quota is {limit} bytes;"))
+        }
         false => (
             ErrorCode::DiskFull,
             format!(
-                "has no space left in its quota for it, with {size_bytes} of {limit} bytes used; purge the room, or"
+                "but room {subject} has no space left in its quota for it, with {size_bytes} of {limit} bytes used; \
+                 purge the room, or"
             ),
         ),
     };
     let message = format!(
-        "store the file {name:?}: found at least {size} bytes, but room {subject} {problem} ask an admin of the cluster \
-         for a larger quota"
+        "store the file {name:?}: found at least {size} bytes, which need {bytes} bytes with the overhead of its parts \
+         and its message, {problem} ask an admin of the cluster for a larger quota"
     );
     Err(Error::new(code, message))
 }

@@ -16,6 +16,7 @@ use super::inbox::{Command, FlushThreshold, Inbox};
 use super::lane::{Lane, LaneReply};
 use super::resume::ResumePoint;
 use super::window::{Verdict, Window};
+use crate::error::reason::PUBLISHER_STOPPED;
 use crate::transport::core::Core;
 use crate::transport::failover::{Deadline, Failover};
 use crate::transport::nodes::Target;
@@ -47,6 +48,8 @@ pub(super) struct Producer {
     pub first: u64,
     /// The state from which another run can resume; the publisher reads it.
     pub point: Arc<Mutex<ResumePoint>>,
+    /// The last refusal for lack of space, until a message is answered; the publisher reads it.
+    pub no_space: Arc<Mutex<Option<Error>>>,
 }
 
 pub(super) struct Actor<P: Platform> {
@@ -371,6 +374,7 @@ impl<P: Platform> Actor<P> {
         if self.window.first() > first {
             self.deadline = Deadline::new(now + self.patience);
             (self.resends, self.stamps, self.last_error) = (0, 0, None);
+            *self.producer.no_space.lock() = None;
             self.failover.succeed();
             if let Some(lane) = &self.lane {
                 self.core.nodes().note_success(&lane.node);
@@ -473,6 +477,13 @@ impl<P: Platform> Actor<P> {
         }
         let after = self.failover.pause(&self.core.platform, &error);
         self.paused_until = self.core.platform.now() + after;
+        if error.code == ErrorCode::DiskFull {
+            *self.producer.no_space.lock() = Some(error.clone());
+            // An attempt that is in flight at the deadline would turn a certain refusal into an unknown outcome.
+            if self.paused_until + after / 2 > self.deadline.at() {
+                self.paused_until += after;
+            }
+        }
         self.core.events.emit(ClientEvent::Retrying { why: error.clone(), after });
         self.last_error = Some(error.or_said(self.last_error.take()));
     }
@@ -486,10 +497,5 @@ impl<P: Platform> Actor<P> {
 /// The publisher's error, for a message that was never sent.
 fn never_sent(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
-    Error::new(
-        code,
-        format!(
-            "this publisher has stopped after an error, so open a new publisher to continue; the error was: {error}"
-        ),
-    )
+    Error::new(code, format!("{PUBLISHER_STOPPED}{error}"))
 }

@@ -235,6 +235,7 @@ impl<P: Platform> PublisherBuilder<P> {
         let (mut first, mut earlier) = (1, Earlier::default());
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
+        let no_space = Arc::new(Mutex::new(None));
         if room.policy.is_some_and(|policy| !policy.persist) {
             if is_chosen {
                 return Err(not_resumable(&room));
@@ -257,7 +258,15 @@ impl<P: Platform> PublisherBuilder<P> {
             let own = || 2 * self.patience.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
             let kept = self.kept.or_else(|| (!is_chosen).then(own));
             let ttl_ms = self.ttl.map_or(0, |ttl| (ttl.as_millis() as u64).max(1));
-            let producer = Producer { id: producer_id, is_chosen, kept, ttl_ms, first, point: shared.clone() };
+            let producer = Producer {
+                id: producer_id,
+                is_chosen,
+                kept,
+                ttl_ms,
+                first,
+                point: shared.clone(),
+                no_space: no_space.clone(),
+            };
             let actor = Actor::new(core, room_id, GroupId(room.shard), producer, self.patience, inbox);
             platform.spawn(Box::pin(actor.run()));
         }
@@ -269,6 +278,7 @@ impl<P: Platform> PublisherBuilder<P> {
             published_before: point.published(first) - earlier.refused,
             last_before: earlier.last,
             point: shared,
+            no_space,
             feed: Feed::new(commands, self.ttl),
             unsealed: Unsealed::default(),
         })
@@ -288,6 +298,7 @@ pub struct Publisher {
     level: AtomicU32,
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
+    no_space: Arc<Mutex<Option<Error>>>,
     published_before: u64,
     last_before: Option<Seen>,
     pub(crate) feed: Feed,
@@ -319,6 +330,11 @@ impl Publisher {
     /// The last message that an earlier run has stored in an encrypted room.
     pub(crate) fn last_before(&self) -> Option<&Seen> {
         self.last_before.as_ref()
+    }
+
+    /// The refusal of a full room or disk, if that holds the messages back.
+    pub(crate) fn no_space(&self) -> Option<Error> {
+        self.no_space.lock().clone()
     }
 
     /// The time to live of the messages.
