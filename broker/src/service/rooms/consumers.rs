@@ -31,6 +31,8 @@ use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Most entries without work that are passed over in search of the oldest message.
 const OTHERS_LOOKED_AT: u64 = 32;
+/// Entries between two jobs of a fetch that are read with them. Each read takes whole records from the disk anyway.
+const GAP_MAX: u64 = 16;
 /// Feature level that introduced consumers.
 const CONSUMERS_LEVEL: u32 = 2;
 /// Feature level from which consumers can be moved and changed in part, and messages that wait for redelivery do not
@@ -524,8 +526,8 @@ impl<E: Env> Service<E> {
     /// fit are given back.
     async fn read_out(&self, asked: &Asked, fetched: FetchReply, bytes_max: usize) -> Outcome<FetchResponse> {
         let mut out = ReadOut { bytes_max, ..ReadOut::default() };
-        for run in &fetched.runs {
-            self.read_run(&asked.access, run, &mut out).await?;
+        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_of(run) + GAP_MAX) {
+            self.read_runs(&asked.access, runs, &mut out).await?;
         }
         let ReadOut { chunk, deliveries, others, .. } = out;
         if !others.is_empty() {
@@ -544,32 +546,39 @@ impl<E: Env> Service<E> {
         Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
-    async fn read_run(&self, access: &Access, run: &HandedOut, out: &mut ReadOut) -> Outcome<()> {
-        let (mut next, end) = (run.first_sequence, run.first_sequence + u64::from(run.count));
-        while next < end && !out.is_full {
-            let (left, count) = (out.bytes_max.saturating_sub(out.chunk.bytes()).max(1), (end - next) as usize);
-            let found = match self.read_timeline(access.shard, access.room, next, left, count).await {
-                Ok(found) => found,
-                // Retention removed the messages first; they count as missed once they are given back.
-                Err(failure) if failure.code == ErrorCode::OutOfRange => break,
-                Err(failure) => return Err(failure),
-            };
-            if found.is_empty() {
-                break;
-            }
-            for stored in found {
-                next = stored.sequence.0 + 1;
-                if !out.take(&stored, run.deliveries)? {
-                    next = stored.sequence.0;
-                    break;
+    /// Reads runs that lie close together, in as few reads as their size allows.
+    async fn read_runs(&self, access: &Access, runs: &[HandedOut], out: &mut ReadOut) -> Outcome<()> {
+        let last_end = runs.last().map_or(0, end_of);
+        let mut read = Vec::<StoredDelivery>::new().into_iter();
+        for run in runs {
+            let mut next = run.first_sequence;
+            while next < end_of(run) && !out.is_full {
+                if let Some(stored) = read.find(|stored| stored.sequence.0 >= next) {
+                    next += u64::from(out.take(&stored, run.deliveries)?);
+                    continue;
                 }
+                let bytes_left = out.bytes_max.saturating_sub(out.chunk.bytes()).max(1);
+                read = match self
+                    .read_timeline(access.shard, access.room, next, bytes_left, (last_end - next) as usize)
+                    .await
+                {
+                    Ok(found) if found.is_empty() => break,
+                    Ok(found) => found.into_iter(),
+                    // Retention removed the messages first; they count as missed once they are given back.
+                    Err(failure) if failure.code == ErrorCode::OutOfRange => break,
+                    Err(failure) => return Err(failure),
+                };
             }
-        }
-        if next < end {
-            out.others.push(settlement(next, (end - next) as u32, Became::Release));
+            if next < end_of(run) {
+                out.others.push(settlement(next, (end_of(run) - next) as u32, Became::Release));
+            }
         }
         Ok(())
     }
+}
+
+fn end_of(run: &HandedOut) -> u64 {
+    run.first_sequence + u64::from(run.count)
 }
 
 /// A consumer with the entries of its room from the first one on that is not done.
