@@ -503,7 +503,7 @@ Cluster:
   console      Serves a web console on this machine: see the cluster, read rooms and repair work in a browser
   check        Tests that the cluster works by signing in, publishing and receiving messages
   verify       Checks that all nodes hold the same data
-  policy       Shows and changes the cluster's policy, which can forbid plaintext rooms
+  policy       Shows and changes the cluster's policy: quotas, and whether plaintext rooms are allowed
   audit        Shows and verifies the audit log, a hash-chained record of admin actions
   export       Prints the cluster's users, grants, rooms, members, schedules and your consumers as TOML
   apply        Updates users, grants, rooms, members, schedules and your consumers to match a file

@@ -576,5 +576,5 @@ fn a_file_that_can_never_fit_is_too_large() {
 
     let refusal = gate.send("PUT", "/rooms/limited/files/x", &[], b"abc").json(413);
     assert!(refusal["message"].as_str().unwrap().contains("bytes with the overhead"), "{refusal}");
-    assert_eq!(gate.send("PUT", "/rooms/short/files/x", &[], b"abc").code(413), "QUOTA_EXCEEDED");
+    assert_eq!(gate.send("PUT", "/rooms/short/files/x", &[], b"abc").code(429), "QUOTA_EXCEEDED");
 }

@@ -176,6 +176,6 @@ fn a_token_cannot_delete_waiting_jobs_by_skipping_them() {
 
     assert_eq!(
         node.ok("consumer put ops.jobs all >/dev/null && u consume ops.jobs all --until-empty -- cat"),
-        "12third"
+        "1\n2\nthird"
     );
 }

@@ -226,5 +226,5 @@ fn jobs_that_a_later_member_defers_go_to_an_earlier_one_at_once() {
     let said = shell(&node, "svc consume jobs.in w --owner alice --until-empty -- cat");
 
     assert_eq!((said.code, &*said.out), (Some(3), ""), "{}", said.err);
-    assert_eq!(node.ok("consume jobs.in w --until-empty -- cat"), "12345");
+    assert_eq!(node.ok("consume jobs.in w --until-empty -- cat"), "1\n2\n3\n4\n5\n");
 }

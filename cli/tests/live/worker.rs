@@ -282,23 +282,26 @@ fn a_room_that_contradicts_the_trust_file_does_not_end_the_worker_of_a_filter() 
         let events = Arc::new(Mutex::new(Vec::new()));
         let observed = events.clone();
         let worker =
-            bus.keys_in_memory().trusting(trust).worker("ops.>", "w").count(2).on_event(move |event| match event {
-                WorkerEvent::Deferred { message, .. } => observed.lock().push(format!("deferred {}", message.subject)),
-                WorkerEvent::Notice(Notice::Parked { subject, .. }) => {
-                    observed.lock().push(format!("parked {subject}"))
-                }
-                _ => {}
-            });
+            bus.keys_in_memory().trusting(trust).worker("ops.>", "w").until_empty().on_event(
+                move |event| match event {
+                    WorkerEvent::Deferred { message, .. } => {
+                        observed.lock().push(format!("deferred {}", message.subject))
+                    }
+                    WorkerEvent::Notice(Notice::Parked { subject, .. }) => {
+                        observed.lock().push(format!("parked {subject}"))
+                    }
+                    _ => {}
+                },
+            );
         let mut handled = Vec::new();
         let end = worker.run(|job| {
             handled.push(text(&job));
             async { Ok(()) }
         });
 
-        assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
+        assert_eq!(end.await.unwrap(), WorkerEnd::Empty);
         assert_eq!(handled, ["healthy"]);
-        events.lock().sort();
-        assert_eq!(*events.lock(), ["deferred ops.other", "parked ops.other"]);
+        assert_eq!(*events.lock(), ["parked ops.other"]);
         assert!(node.ok("explain ops.other 1 --consumer w").starts_with("waiting: "));
     });
 }

@@ -32,7 +32,7 @@ pub enum Reason {
     RoomFull,
     /// The user has created as many rooms as the quota allows.
     TooManyRooms,
-    /// A file exceeds the retention or the quota of its room, even if the room is empty.
+    /// A file exceeds the quota of its room, even if the room is empty.
     FileTooLarge,
     /// The call was refused, but an earlier attempt got no answer and may have taken effect.
     AnswerLost,

@@ -149,7 +149,7 @@ impl BlobWriter {
         };
         let message = format!(
             "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
-             message within {}, so it is too large for the room; {effect}; raise the limit with `unibusctl room update`",
+             message within {}; {effect}; raise the limit with `unibusctl room update`",
             self.blob.name,
             capacity::in_words(self.policy)
         );
