@@ -103,12 +103,7 @@ impl Queue {
 
     fn purge(&mut self, before_sequence: u64) {
         let room_id = room_id(ROOM).to_bytes();
-        self.log.answer(Command::RoomPurge(RoomPurge {
-            room_id,
-            user: "alice".into(),
-            before_sequence,
-            ..Default::default()
-        }));
+        self.log.answer(Command::RoomPurge(RoomPurge { room_id, user: "alice".into(), before_sequence }));
         self.log.pass(0);
     }
 
