@@ -19,7 +19,7 @@ fn grant(filter: &str, rights: &[Right]) -> Option<Grant> {
 }
 
 /// Grants rights through the local socket of node 1, and checks that they hold everywhere.
-async fn give(cluster: &Cluster, to: &str, filter: &str, rights: &[Right]) {
+pub async fn give(cluster: &Cluster, to: &str, filter: &str, rights: &[Right]) {
     let request = AddGrantRequest { request_id: unique(16), principal: to.into(), grant: grant(filter, rights) };
     let given = cluster.service(1).add_grant(&Caller::Local, request).await.unwrap();
     assert_eq!(given.missing, Vec::<String>::new());
@@ -31,7 +31,7 @@ async fn take(cluster: &Cluster, from: &str, filter: &str, rights: &[Right]) {
     assert_eq!(taken.missing, Vec::<String>::new());
 }
 
-async fn can(user: &User, right: Right, subject: &str) -> CheckAccessResponse {
+pub async fn can(user: &User, right: Right, subject: &str) -> CheckAccessResponse {
     let request = CheckAccessRequest { user: String::new(), right: right.into(), subject: subject.into() };
     user.service.check_access(&user.caller, request).await.unwrap()
 }

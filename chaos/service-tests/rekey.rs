@@ -44,6 +44,13 @@ async fn rekey(admin: &User, request: RekeyUserRequest) -> Result<Account, Failu
     Ok(answer.user.unwrap())
 }
 
+/// Replaces a user's key, and signs them in with the new one.
+pub async fn with_new_key(admin: &User, user: &User) -> User {
+    let new = reborn(&user.identity);
+    rekey(admin, request(admin, &user.identity, &new)).await.unwrap();
+    User::sign_in(user.service.clone(), new).await.unwrap()
+}
+
 type Account = unibus_proto::v1::User;
 
 #[test]

@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod figures;
 mod parts;
 pub mod people;
+mod permit;
 pub mod rooms;
 mod saga;
 

@@ -12,11 +12,16 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use tonic_types::StatusExt;
-use unibus_proto::v1::{PublishResponse, publish_outcome};
+use unibus_proto::v1::{PublishResponse, Right, RoomRole, publish_outcome};
 
+use crate::grants::can;
 use crate::simulation::simulate;
 use policy::{CALLERS, lines};
 use world::World;
+
+/// The users whose credentials are valid.
+const SIGNED_IN: [&str; 9] =
+    ["stranger", "removed", "guest", "grantee", "reader", "member", "room-adm", "new-key", "clu-adm"];
 
 /// The code of a refusal of any kind, or "OK".
 fn code(rpc: &str, answer: &Result<Bytes, Status>) -> String {
@@ -60,6 +65,51 @@ fn every_rpc_answers_every_caller_as_the_policy_says() {
     });
 }
 
+#[test]
+fn a_check_of_access_answers_as_the_rpc_that_needs_the_right() {
+    simulate(async {
+        let world = World::new().await;
+        let mut cells = 0;
+        for line in lines() {
+            let right = match (line.rpc, line.object) {
+                (_, "other" | "absent") => continue,
+                ("MessageService/Subscribe", _) => Right::Subscribe,
+                ("MessageService/Publish", "own" | "signed") | ("KeyringService/PutKeyring", _) => Right::Publish,
+                ("RoomService/AppendRoster", _) => Right::Manage,
+                _ => continue,
+            };
+            for (caller, expected) in CALLERS.into_iter().zip(line.expected).filter(|(it, _)| SIGNED_IN.contains(it)) {
+                let answer = can(world.actor(caller), right, &world.room(line.object).subject).await;
+                assert_eq!(answer.allowed, expected == "OK", "{right:?} {} by {caller}: {}", line.object, answer.rule);
+                cells += 1;
+            }
+        }
+        assert_eq!(cells, 9 * SIGNED_IN.len(), "three rights in three rooms");
+    });
+}
+
+#[test]
+fn a_check_of_access_tells_a_replaced_key_the_remedy_that_works() {
+    simulate(async {
+        let world = World::new().await;
+        let user = world.actor("new-key");
+        let room = world.room("sealed");
+        assert_eq!(
+            can(user, Right::Publish, &room.subject).await.rule,
+            "the roster of room common.sealed has another key for new-key; ask an admin of the room to remove new-key \
+             and add new-key again"
+        );
+
+        world.host.change(room, &user.identity, None).await;
+        world.host.change(room, &user.identity, Some(RoomRole::Admin)).await;
+        for (right, rpc) in [(Right::Publish, "KeyringService/PutKeyring"), (Right::Manage, "RoomService/PurgeRoom")] {
+            assert!(can(user, right, &room.subject).await.allowed, "{right:?}");
+            let request = world.request(rpc, "new-key", "sealed").await;
+            wire::call(&world.routes, rpc, &world.credential("new-key"), request).await.unwrap();
+        }
+    });
+}
+
 /// An entire answer as text. The entries of a map are encoded in a random order, so the metadata of an error is sorted,
 /// and the length stands for the bytes around it.
 fn whole(answer: Result<Bytes, Status>) -> String {
@@ -82,7 +132,7 @@ fn a_room_that_one_may_not_read_answers_byte_for_byte_as_one_that_is_not_there()
         let hidden: Vec<_> = lines().into_iter().filter(is_hidden).collect();
         assert!(hidden.len() >= 8, "{} RPCs name a room", hidden.len());
         for line in hidden {
-            for caller in ["stranger", "reader", "member", "room-adm", "clu-adm"] {
+            for caller in SIGNED_IN {
                 // An admin of the cluster may purge every room.
                 if caller == "clu-adm" && ["RoomService/PurgeRoom", "ErasureService/BeginWipe"].contains(&line.rpc) {
                     continue;

@@ -6,16 +6,16 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 
 /// The columns of the policy.
-pub const CALLERS: [&str; 11] = [
-    "nobody", "garbage", "expired", "rev-dev", "rev-user", "stranger", "reader", "member", "room-adm", "clu-adm",
-    "local",
+pub const CALLERS: [&str; 16] = [
+    "nobody", "garbage", "expired", "rev-dev", "rev-user", "old-key", "stranger", "removed", "guest", "grantee",
+    "reader", "member", "room-adm", "new-key", "clu-adm", "local",
 ];
 
 /// A line of the policy.
 pub struct Line {
     /// Service and method.
     pub rpc: &'static str,
-    /// "own", "other", "absent" or "-".
+    /// One of the objects that the policy's header lists.
     pub object: &'static str,
     /// The expected code per caller.
     pub expected: Vec<&'static str>,
@@ -35,12 +35,13 @@ fn parse(line: &'static str) -> Line {
         "F" => "FORBIDDEN",
         "N" => "ROOM_NOT_FOUND",
         "X" => "USER_NOT_FOUND",
+        "E" => "NOT_ENCRYPTED",
         "I" => "INVALID",
         _ => panic!("{line}: {symbol} is no answer"),
     };
     let expected: Vec<_> = words.map(code).collect();
     assert_eq!(expected.len(), CALLERS.len(), "{line}: a column per caller");
-    assert!(["own", "other", "absent", "-"].contains(&object), "{line}");
+    assert!(["own", "sealed", "signed", "theirs", "other", "absent", "-"].contains(&object), "{line}");
     Line { rpc, object, expected }
 }
 

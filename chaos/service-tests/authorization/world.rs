@@ -8,13 +8,16 @@ use tonic::service::Routes;
 use unibus_broker::service::Caller;
 use unibus_chaos::sim::node;
 use unibus_proto::files::Identity;
+use unibus_proto::message_signature::Content;
 use unibus_proto::v1::*;
 
 use super::wire::Credential;
 use crate::cluster::{
-    CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, identity, sign_key, signed, unique,
+    CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, id_of, identity, sign_key, signed, unique,
 };
 use crate::ephemeral::revoke_device;
+use crate::grants::give;
+use crate::rekey::with_new_key;
 use crate::simulation::now_ms;
 
 /// A room that does not exist. Its name is as long as [`OTHER`], so that answers can be compared byte for byte.
@@ -26,10 +29,12 @@ const OWN: &str = "common.room";
 pub struct World {
     pub cluster: Cluster,
     pub routes: Routes,
-    /// The creator of both rooms.
+    /// The creator of all rooms.
     pub host: User,
     callers: BTreeMap<&'static str, User>,
     own: Room,
+    sealed: Room,
+    signed: Room,
     other: Room,
     absent: Room,
 }
@@ -39,29 +44,40 @@ impl World {
         let cluster = Cluster::start(1).await;
         let host = cluster.user("host", 1).await;
         let (own, other) = (host.create(OWN).await, host.create(OTHER).await);
+        let sealed = create_with_guests(&host, "common.sealed").await;
+        let signed =
+            host.create_with("common.signed", RoomPolicy { sign: true, persist: true, ..Default::default() }).await;
         let absent = Room { room_id: unique(16), subject: ABSENT.into(), ..other.clone() };
         let roles = [
             ("expired", RoomRole::Admin),
             ("rev-dev", RoomRole::Admin),
             ("rev-user", RoomRole::Admin),
+            ("old-key", RoomRole::Admin),
+            ("new-key", RoomRole::Admin),
+            ("removed", RoomRole::Admin),
             ("reader", RoomRole::Reader),
             ("member", RoomRole::Member),
             ("room-adm", RoomRole::Admin),
         ];
         let mut callers = BTreeMap::new();
-        for name in ["stranger", "clu-adm", "victim"].into_iter().chain(roles.iter().map(|(name, _)| *name)) {
+        for name in
+            ["stranger", "guest", "grantee", "clu-adm", "victim"].into_iter().chain(roles.iter().map(|(name, _)| *name))
+        {
             callers.insert(name, cluster.user(name, 1).await);
         }
-        for (name, role) in roles {
-            host.change(&own, &callers[name].identity, Some(role)).await;
+        for room in [&own, &sealed, &signed] {
+            for (name, role) in roles {
+                host.change(room, &callers[name].identity, Some(role)).await;
+            }
+            host.change(room, &callers["removed"].identity, None).await;
         }
         let routes = node::routes(cluster.service(1));
-        let world = Self { cluster, routes, host, callers, own, other, absent };
+        let mut world = Self { cluster, routes, host, callers, own, sealed, signed, other, absent };
         world.take_away_and_give().await;
         world
     }
 
-    async fn take_away_and_give(&self) {
+    async fn take_away_and_give(&mut self) {
         let service = self.cluster.service(1);
         let device = &self.callers["rev-dev"];
         service.publish_device_list(&device.caller, revoke_device(device)).await.unwrap();
@@ -70,6 +86,12 @@ impl World {
         let (request_id, handle) = (unique(16), "clu-adm".into());
         let promote = SetUserRoleRequest { request_id, handle, role: UserRole::Admin.into() };
         service.set_user_role(&Caller::Local, promote).await.unwrap();
+
+        give(&self.cluster, "guest", "common.>", &[Right::Publish]).await;
+        give(&self.cluster, "grantee", "common.>", &[Right::Publish, Right::Subscribe, Right::Manage]).await;
+        with_new_key(&self.callers["clu-adm"], &self.callers["old-key"]).await;
+        let rekeyed = with_new_key(&self.callers["clu-adm"], &self.callers["new-key"]).await;
+        self.callers.insert("new-key", rekeyed);
     }
 
     pub fn credential(&self, caller: &str) -> Credential {
@@ -105,13 +127,15 @@ impl World {
     }
 
     /// The signer of a caller's documents: the caller, or the host for callers without an identity.
-    fn actor(&self, caller: &str) -> &User {
+    pub fn actor(&self, caller: &str) -> &User {
         self.callers.get(caller).unwrap_or(&self.host)
     }
 
-    fn room(&self, object: &str) -> &Room {
+    pub fn room(&self, object: &str) -> &Room {
         match object {
             "own" => &self.own,
+            "sealed" | "theirs" => &self.sealed,
+            "signed" => &self.signed,
             "other" => &self.other,
             _ => &self.absent,
         }
@@ -131,6 +155,8 @@ impl World {
         if rpc == "UserService/RevokeUser" {
             let reinstate = ReinstateUserRequest { request_id: unique(16), handle: Self::handle(caller, object) };
             self.cluster.service(1).reinstate_user(&Caller::Local, reinstate).await.unwrap();
+        } else if rpc == "RoomService/AppendRoster" {
+            self.host.change(self.room(object), &self.callers["victim"].identity, None).await;
         }
     }
 
@@ -146,13 +172,13 @@ impl World {
             "ClusterService" | "BackupService" => cluster_request(method),
             "EnrollmentService" => enrollment_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
-            "KeyringService" => self.keyring_request(method, object),
+            "KeyringService" => self.keyring_request(method, caller, object).await,
             "RestoreService" if method == "FindCut" => {
                 let room = Some(by_subject(&self.room(object).subject));
                 FindCutRequest { room, history: 0 }.encode_to_vec()
             }
             "RestoreService" => vec![],
-            "StateService" => state_request(method, self.room(object).room_id.clone()),
+            "StateService" => state_request(method, object, self.room(object).room_id.clone()),
             "PolicyService" if method == "SetPolicy" => {
                 SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
             }
@@ -166,24 +192,22 @@ impl World {
         bytes.into()
     }
 
-    fn keyring_request(&self, method: &str, object: &str) -> Vec<u8> {
+    async fn keyring_request(&self, method: &str, caller: &str, object: &str) -> Vec<u8> {
         let room = Some(by_subject(&self.room(object).subject));
         match method {
             "GetAudience" => GetAudienceRequest { room, ..Default::default() }.encode_to_vec(),
             "GetKeyring" => GetKeyringRequest { room, keyring_id: unique(32), ..Default::default() }.encode_to_vec(),
             "ListKeyrings" => ListKeyringsRequest { room, ..Default::default() }.encode_to_vec(),
             "AddWraps" => AddWrapsRequest { room, wraps: vec![] }.encode_to_vec(),
-            // A well-signed keyring of somebody else.
             "PutKeyring" => {
-                let victim = &self.callers["victim"].identity;
-                let DeviceName { user, device_id } = victim.device_name();
-                let terms = KeyringTerms { room_id: unique(16), user, device_id, ..Default::default() };
-                let keyring = Some(Signed::sign(
-                    CLUSTER,
-                    &Keyring { terms: Some(terms), check: unique(32) },
-                    &[&victim.device_key],
-                ));
-                PutKeyringRequest { keyring, actor: Some(victim.actor_proof(CLUSTER)), ..Default::default() }
+                // "other" is a well-signed keyring of somebody else.
+                let writer = &self.actor(if object == "other" { "victim" } else { caller }).identity;
+                let DeviceName { user, device_id } = writer.device_name();
+                let Room { room_id, epoch, roster_hash, .. } = self.host.get(self.room(object)).await.unwrap();
+                let terms = KeyringTerms { room_id, user, device_id, epoch, roster_hash, ..Default::default() };
+                let keyring = Keyring { terms: Some(terms), check: unique(32) };
+                let keyring = Some(Signed::sign(CLUSTER, &keyring, &[&writer.device_key]));
+                PutKeyringRequest { keyring, actor: Some(writer.actor_proof(CLUSTER)), ..Default::default() }
                     .encode_to_vec()
             }
             _ => panic!("{method}: no request is known for it"),
@@ -255,11 +279,14 @@ impl World {
     }
 
     async fn consumer_request(&self, method: &str, caller: &str, object: &str) -> Vec<u8> {
-        let (room, name) = (Some(by_subject(&self.room(object).subject)), String::from("jobs"));
+        let room = Some(by_subject(&self.room(object).subject));
+        let name = String::from(if object == "theirs" { "host/jobs" } else { "jobs" });
         let put = PutConsumerRequest { room: room.clone(), name: name.clone(), ..PutConsumerRequest::default() };
         let kind = change_filter_request::Kind::Put.into();
         let filter = ChangeFilterRequest { filter: "none.>".into(), name: name.clone(), kind, ..Default::default() };
-        if let Some(user) = self.callers.get(caller).filter(|_| method == "FindWork") {
+        if object == "theirs" {
+            self.cluster.service(1).put_consumer(&self.host.caller, put.clone()).await.unwrap();
+        } else if let Some(user) = self.callers.get(caller).filter(|_| method == "FindWork") {
             self.cluster.service(1).change_filter(&user.caller, filter.clone()).await.ok();
         } else if let Some(user) = self.callers.get(caller).filter(|_| method != "PutConsumer") {
             // The caller must be refused, and not a consumer that does not exist.
@@ -301,7 +328,10 @@ impl World {
         let room = self.room(object);
         match method {
             "Publish" | "PublishStream" => {
-                let request = self.actor(caller).publish_request(room, 1, &["m"]);
+                let mut request = self.actor(caller).publish_request(room, 1, &["m"]);
+                if object == "signed" {
+                    sign_message(&self.actor(caller).identity, room, &mut request.messages[0]);
+                }
                 // A producer of its own, so that its first number is 1.
                 PublishRequest { producer_id: unique(8), ..request }.encode_to_vec()
             }
@@ -320,9 +350,25 @@ impl World {
 
     /// Replaces the names of the forbidden room in a text by those of the absent one.
     pub fn as_if_absent(&self, text: &str) -> String {
-        let id = |room: &Room| crate::cluster::id_of(room).to_string();
+        let id = |room: &Room| id_of(room).to_string();
         text.replace(&id(&self.other), &id(&self.absent)).replace(OTHER, ABSENT)
     }
+}
+
+async fn create_with_guests(host: &User, subject: &str) -> Room {
+    let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    let create: RosterEvent =
+        host.create_request_for(subject, policy, None).event.unwrap().decode_unverified().unwrap();
+    let (event, actor) = host.sign(&RosterEvent { keyrings: Some(true), guests: Some(true), ..create });
+    host.service.create_room(&host.caller, CreateRoomRequest { event, actor }).await.unwrap().room.unwrap()
+}
+
+fn sign_message(identity: &Identity, room: &Room, message: &mut OutgoingMessage) {
+    let proof = identity.actor_proof(CLUSTER);
+    let mut signature = MessageSignature { user_key: proof.user_key, bundle: proof.bundle, ..Default::default() };
+    let content = Content { cluster: CLUSTER, room: id_of(room), headers: &[], body: &message.body };
+    signature.sign(content, &identity.device_key);
+    message.headers.push(signature.to_header());
 }
 
 fn grant_request(method: &str, principal: String) -> Vec<u8> {
@@ -408,12 +454,13 @@ fn cluster_request(method: &str) -> Vec<u8> {
     }
 }
 
-fn state_request(method: &str, room_id: Bytes) -> Vec<u8> {
+fn state_request(method: &str, object: &str, room_id: Bytes) -> Vec<u8> {
     let kind = StateKind::Key.into();
     let name = String::from("colour");
     match method {
         "WriteState" => {
-            let content = Some(StateContent::default());
+            // A deletion needs neither a seal nor a signature.
+            let content = (!matches!(object, "sealed" | "signed")).then(StateContent::default);
             WriteStateRequest { room_id, kind, name, content, ..Default::default() }.encode_to_vec()
         }
         "RenewLock" => RenewLockRequest { room_id, fence: Some(Fence { lock: name, token: 1 }) }.encode_to_vec(),

@@ -205,6 +205,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them (shard).
+    #[deprecated(note = "use `RoomAccess::decide`")]
     pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
         access::check_key(&self.rows, room, access, user.as_str())
     }

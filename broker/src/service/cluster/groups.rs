@@ -60,7 +60,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: TransferLeaderRequest,
     ) -> Outcome<TransferLeaderResponse> {
-        self.check_admin(caller, "transfer leader").await?;
+        self.admin_permit(caller, "transfer leader").await?;
         let (group, to, begun) = (GroupId(request.group), NodeId(request.to), now::<E>());
         self.shards().transfer_on_request(group, to, KEPT_FOR).await?;
         self.shards().barrier(group).await?;

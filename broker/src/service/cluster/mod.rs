@@ -65,7 +65,7 @@ impl<E: Env> Service<E> {
         let mut status = self.status_now().await;
         let own = status.nodes.iter_mut().find(|node| node.node_id == self.node().0);
         if let Some(own) = own
-            && self.check_admin(caller, "list connected users").await.is_ok()
+            && self.admin_permit(caller, "list connected users").await.is_ok()
         {
             let subscriptions = self.inner.registry.users();
             let users: BTreeSet<&Handle> = connections.keys().chain(subscriptions.keys()).collect();
@@ -144,7 +144,7 @@ impl<E: Env> Service<E> {
 
     /// The configuration of this node, for admins.
     pub async fn config(&self, caller: &Caller) -> Outcome<GetConfigResponse> {
-        self.check_admin(caller, "get config").await?;
+        self.admin_permit(caller, "get config").await?;
         let values = self.inner.config.get().cloned().unwrap_or_default();
         Ok(GetConfigResponse { node_id: self.node().0, name: self.name_of(self.node()), values })
     }
@@ -155,7 +155,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: &RenewCertificatesRequest,
     ) -> Outcome<RenewCertificatesResponse> {
-        self.check_admin(caller, "renew certificates").await?;
+        self.admin_permit(caller, "renew certificates").await?;
         let refused = |why: String| Failure::invalid(format!("renew certificates of node {}: {why}", self.node()));
         let source =
             self.inner.certificates.source().ok_or_else(|| refused("the node has no certificate files".into()))?;
@@ -168,7 +168,7 @@ impl<E: Env> Service<E> {
 
     /// Builds a snapshot of each group on this node.
     pub async fn snapshot(&self, caller: &Caller) -> Outcome<SnapshotResponse> {
-        self.check_admin(caller, "snapshot").await?;
+        self.admin_permit(caller, "snapshot").await?;
         for group in self.shards().ids() {
             let failed = |why: String| {
                 Failure::new(unibus_proto::code::ErrorCode::Internal, format!("snapshot of group {group}: {why}"))

@@ -17,12 +17,13 @@ use unibus_raft_store::env::Env;
 
 use crate::cluster::members::decide::{has_live_majority, join};
 use crate::cluster::members::{id_of, state};
+use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
     /// Lists the nodes, those that ask to be admitted, and removed ones.
     pub async fn list_nodes(&self, caller: &Caller) -> Outcome<ListNodesResponse> {
-        self.check_admin(caller, "list nodes").await?;
+        self.admin_permit(caller, "list nodes").await?;
         self.see_changes().await;
         self.shards().barrier(GroupId::META).await?;
         let rows = self.node_rows();
@@ -36,17 +37,17 @@ impl<E: Env> Service<E> {
 
     /// Admits a node that asks for it.
     pub async fn add_node(&self, caller: &Caller, request: AddNodeRequest) -> Outcome<NodeInfo> {
-        self.check_admin(caller, "add node").await?;
-        self.take_in(caller, "add node", request.request_id, &request.node, 0).await
+        let admin = self.admin_permit(caller, "add node").await?;
+        self.take_in(admin, "add node", request.request_id, &request.node, 0).await
     }
 
     /// Puts a node that asks to be admitted in the place of another one.
     pub async fn replace_node(&self, caller: &Caller, request: ReplaceNodeRequest) -> Outcome<NodeInfo> {
         let what = "replace node";
-        self.check_admin(caller, what).await?;
+        let admin = self.admin_permit(caller, what).await?;
         self.shards().barrier(GroupId::META).await?;
         let replaced = self.find(what, &request.node)?;
-        self.take_in(caller, what, request.request_id, &request.with, id_of(&replaced).0).await
+        self.take_in(admin, what, request.request_id, &request.with, id_of(&replaced).0).await
     }
 
     /// Drains a node, which then leads nothing, or ends that.
@@ -58,19 +59,19 @@ impl<E: Env> Service<E> {
         draining: bool,
     ) -> Outcome<NodeInfo> {
         let what = if draining { "drain node" } else { "undrain node" };
-        self.check_admin(caller, what).await?;
+        let admin = self.admin_permit(caller, what).await?;
         check::request_id(&request_id)?;
         self.shards().barrier(GroupId::META).await?;
         let row = self.find(what, node)?;
         let node_id = id_of(&row).0;
-        let drain = NodeDrain { request_id, node_id, draining, actor: caller.actor(), origin: self.origin(caller) };
+        let drain = NodeDrain { request_id, node_id, draining, actor: admin.actor(), origin: self.origin(admin) };
         self.record(Command::NodeDrain(drain), node_id).await
     }
 
     /// Changes the addresses of a node.
     pub async fn move_node(&self, caller: &Caller, request: MoveNodeRequest) -> Outcome<NodeInfo> {
         let what = "move node";
-        self.check_admin(caller, what).await?;
+        let admin = self.admin_permit(caller, what).await?;
         check::request_id(&request.request_id)?;
         let checked = |field: &str, text: &str| {
             address::host_port(text).map_err(|why| Failure::invalid(format!("{what}: {field}: {why}")))
@@ -87,8 +88,8 @@ impl<E: Env> Service<E> {
             node_id,
             peer_address,
             client_address,
-            actor: caller.actor(),
-            origin: self.origin(caller),
+            actor: admin.actor(),
+            origin: self.origin(admin),
         };
         self.record(Command::NodeMove(moved), node_id).await
     }
@@ -96,20 +97,20 @@ impl<E: Env> Service<E> {
     /// Removes a node for good.
     pub async fn remove_node(&self, caller: &Caller, request: RemoveNodeRequest) -> Outcome<NodeInfo> {
         let what = "remove node";
-        self.check_admin(caller, what).await?;
+        let admin = self.admin_permit(caller, what).await?;
         check::request_id(&request.request_id)?;
         self.shards().barrier(GroupId::META).await?;
         let row = self.find(what, &request.node)?;
         self.check_quorum_without(id_of(&row))?;
         let node_id = id_of(&row).0;
         let remove =
-            NodeRemove { request_id: request.request_id, node_id, actor: caller.actor(), origin: self.origin(caller) };
+            NodeRemove { request_id: request.request_id, node_id, actor: admin.actor(), origin: self.origin(admin) };
         self.record(Command::NodeRemove(remove), node_id).await
     }
 
     async fn take_in(
         &self,
-        caller: &Caller,
+        admin: AdminPermit<'_>,
         what: &str,
         request_id: Bytes,
         node: &str,
@@ -123,8 +124,7 @@ impl<E: Env> Service<E> {
         let found = self.askers().into_iter().find(named).or(known);
         let found = found.ok_or_else(|| self.nobody_asks(what, node))?;
         let node_id = found.node_id;
-        let add =
-            NodeAdd { request_id, node: Some(found), replaces, actor: caller.actor(), origin: self.origin(caller) };
+        let add = NodeAdd { request_id, node: Some(found), replaces, actor: admin.actor(), origin: self.origin(admin) };
         self.record(Command::NodeAdd(add), node_id).await
     }
 

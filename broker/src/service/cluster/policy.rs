@@ -23,11 +23,11 @@ impl<E: Env> Service<E> {
     /// Replaces the policy.
     pub async fn set_policy(&self, caller: &Caller, request: SetPolicyRequest) -> Outcome<SetPolicyResponse> {
         const STEP: &str = "change the cluster's policy";
-        self.check_admin(caller, STEP).await?;
+        let admin = self.admin_permit(caller, STEP).await?;
         let SetPolicyRequest { request_id, policy } = request;
         check::request_id(&request_id)?;
         self.enable_level(STEP, POLICY_LEVEL).await?;
-        let set = PolicySet { request_id, policy, actor: caller.actor(), origin: self.origin(caller) };
+        let set = PolicySet { request_id, policy, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::PolicySet(set)).await?;
         Ok(SetPolicyResponse {})
     }
@@ -38,7 +38,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: ListPlaintextRoomsRequest,
     ) -> Outcome<ListPlaintextRoomsResponse> {
-        self.check_admin(caller, "list the plaintext rooms").await?;
+        self.admin_permit(caller, "list the plaintext rooms").await?;
         let after: Option<Subject> = check::page_token(&request.page_token)?;
         self.shards().barriers(self.shards().ids()).await?;
         let size = PAGE_MAX as usize;

@@ -21,7 +21,7 @@ const WAY_BACK: Duration = Duration::from_millis(500);
 impl<E: Env> Service<E> {
     /// Compares state hashes and sealed segments of all replicas.
     pub async fn verify(&self, caller: &Caller) -> Outcome<VerifyResponse> {
-        self.check_admin(caller, "verify").await?;
+        self.admin_permit(caller, "verify").await?;
         let groups = self.shards().ids().map(|group| self.verify_group(group));
         Ok(VerifyResponse { groups: futures::future::join_all(groups).await })
     }

@@ -47,16 +47,6 @@ impl Caller {
         }
     }
 
-    /// Refuses all but the cluster's admins and the local socket, by the role when the token was last checked.
-    fn check_admin(&self, what: &str) -> Outcome<()> {
-        match self {
-            Self::Local | Self::User { role: UserRole::Admin, .. } => Ok(()),
-            Self::User { handle, .. } => Err(Failure::forbidden(format!(
-                "{what}: {handle} is not an admin of the cluster; ask an admin to do this"
-            ))),
-        }
-    }
-
     /// The token's expiry, in milliseconds since the Unix epoch; 0 if there is no token.
     pub fn expires_ms(&self) -> u64 {
         match self {
@@ -105,16 +95,6 @@ impl Tokens {
 }
 
 impl<E: Env> Service<E> {
-    /// Refuses all but the cluster's admins and the local socket. This node may not know a new admin yet, so it
-    /// refuses nobody without a read barrier.
-    pub(in crate::service) async fn check_admin(&self, caller: &Caller, what: &str) -> Outcome<()> {
-        let (Err(refusal), Caller::User { handle, .. }) = (caller.check_admin(what), caller) else { return Ok(()) };
-        self.shards().barrier(GroupId::META).await?;
-        let user = self.shards().meta().view(|machine| machine.user(handle));
-        let is_admin = user.is_some_and(|user| user.role() == UserRole::Admin && user.status() != UserStatus::Revoked);
-        if is_admin { Ok(()) } else { Err(refusal) }
-    }
-
     /// Returns the caller that an encoded token names, if the token is valid now.
     pub async fn authenticate(&self, token: &[u8]) -> Outcome<Caller> {
         self.check_running()?;

@@ -56,7 +56,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: AttendEnrollmentRequest,
     ) -> Outcome<AttendEnrollmentResponse> {
-        self.check_admin(caller, "serve a join token").await?;
+        self.admin_permit(caller, "serve a join token").await?;
         let id = token_id(&request.token_id)?;
         let admission = request.admission.map(|admission| letter("admission", Some(admission), ADMISSION_BYTES_MAX));
         let admission = admission.transpose()?;

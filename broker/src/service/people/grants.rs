@@ -1,7 +1,6 @@
 //! Grants, and explanations of access decisions.
 
 use prost::Message;
-use unibus_machine::{AccessTarget, decide};
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{GrantChange, proposal::Command, reply::Reply};
@@ -15,7 +14,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use crate::service::check::unexpected;
-use crate::service::rooms::access::Wanted;
+use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 /// Feature level from which there is a right to back up.
@@ -25,40 +24,23 @@ impl<E: Env> Service<E> {
     /// Grants rights to a principal.
     pub async fn add_grant(&self, caller: &Caller, request: AddGrantRequest) -> Outcome<AddGrantResponse> {
         let AddGrantRequest { request_id, principal, grant } = request;
-        let change = GrantChange {
-            request_id,
-            principal,
-            grant,
-            removes: false,
-            actor: caller.actor(),
-            origin: self.origin(caller),
-        };
-        let (grants, missing) = self.change_grants(caller, "add grant", change).await?;
+        let admin = self.admin_permit(caller, "add grant").await?;
+        let change = GrantChange { request_id, principal, grant, removes: false, ..GrantChange::default() };
+        let (grants, missing) = self.change_grants(admin, change).await?;
         Ok(AddGrantResponse { grants, missing })
     }
 
     /// Takes rights away from a principal.
     pub async fn remove_grant(&self, caller: &Caller, request: RemoveGrantRequest) -> Outcome<RemoveGrantResponse> {
         let RemoveGrantRequest { request_id, principal, grant } = request;
-        let change = GrantChange {
-            request_id,
-            principal,
-            grant,
-            removes: true,
-            actor: caller.actor(),
-            origin: self.origin(caller),
-        };
-        let (grants, missing) = self.change_grants(caller, "remove grant", change).await?;
+        let admin = self.admin_permit(caller, "remove grant").await?;
+        let change = GrantChange { request_id, principal, grant, removes: true, ..GrantChange::default() };
+        let (grants, missing) = self.change_grants(admin, change).await?;
         Ok(RemoveGrantResponse { grants, missing })
     }
 
-    async fn change_grants(
-        &self,
-        caller: &Caller,
-        what: &str,
-        change: GrantChange,
-    ) -> Outcome<(Vec<Grant>, Vec<String>)> {
-        self.check_admin(caller, what).await?;
+    async fn change_grants(&self, admin: AdminPermit<'_>, change: GrantChange) -> Outcome<(Vec<Grant>, Vec<String>)> {
+        let change = GrantChange { actor: admin.actor(), origin: self.origin(admin), ..change };
         check::request_id(&change.request_id)?;
         let principal: Principal = change.principal.parse()?;
         if change.grant.as_ref().is_some_and(|grant| grant.rights().any(|right| right == Right::Backup)) {
@@ -87,7 +69,7 @@ impl<E: Env> Service<E> {
             _ => false,
         };
         if !is_open {
-            self.check_admin(caller, "list grants").await?;
+            self.admin_permit(caller, "list grants").await?;
         }
         self.shards().barrier(GroupId::META).await?;
         let meta = self.shards().meta();
@@ -112,7 +94,7 @@ impl<E: Env> Service<E> {
             name => check::handle(name)?,
         };
         if caller.user().ok().is_none_or(|(own, _)| *own != user) {
-            self.check_admin(caller, "check access of another user").await?;
+            self.admin_permit(caller, "check access of another user").await?;
         }
         let right = match request.right() {
             Right::Unspecified => return Err(Failure::invalid("right: not set, expected one of 1 to 5")),
@@ -121,21 +103,6 @@ impl<E: Env> Service<E> {
         let subject: Subject = request.subject.parse()?;
         self.shards().barrier(GroupId::META).await?;
         self.known_user(&user)?;
-        let place = self.place(&user, subject, right).await?;
-        let standing = self.shards().meta().view(|machine| machine.standing(&user));
-        let rule = decide(right, &place, &standing);
-        Ok(CheckAccessResponse { allowed: rule.allows(), rule: rule.to_string() })
-    }
-
-    /// The state of a room that decides on a user's access. An absent room is as open as a new one.
-    async fn place(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<AccessTarget> {
-        let Some((room, shard)) = self.locate(&Wanted::Subject(subject.clone())) else {
-            return Ok(AccessTarget { subject, encrypted: false, signed: false, member: None });
-        };
-        self.shards().barrier(shard).await?;
-        let found = self.shards().group(shard)?.view(|machine| machine.room_access(room, user));
-        let (row, may) = found.unwrap_or_default();
-        let member = may.member.map(|member| member.role());
-        Ok(AccessTarget::of_room(subject, &row, member, right))
+        self.explain(&user, subject, right).await
     }
 }

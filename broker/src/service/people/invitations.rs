@@ -13,7 +13,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::rooms::access::Wanted;
+use crate::service::permit::{Action, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
@@ -24,7 +24,7 @@ impl<E: Env> Service<E> {
         request: CreateInvitationRequest,
     ) -> Outcome<CreateInvitationResponse> {
         const STEP: &str = "invite a user";
-        self.check_admin(caller, STEP).await?;
+        let admin = self.admin_permit(caller, STEP).await?;
         let (_, device) = caller.user()?;
         let CreateInvitationRequest { request_id, invitation, actor: proof } = request;
         check::request_id(&request_id)?;
@@ -35,7 +35,7 @@ impl<E: Env> Service<E> {
             return Err(Failure::forbidden(format!("invitation: it is signed by device {signer}, expected {device}")));
         }
         self.enable_level(STEP, INVITATIONS_LEVEL).await?;
-        let put = InvitationPut { request_id, invitation, proof, actor: caller.actor(), origin: self.origin(caller) };
+        let put = InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationPut(put)).await?;
         Ok(CreateInvitationResponse {})
     }
@@ -46,7 +46,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: ListInvitationsRequest,
     ) -> Outcome<ListInvitationsResponse> {
-        self.check_admin(caller, "list invitations").await?;
+        self.admin_permit(caller, "list invitations").await?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
         let size = PAGE_DEFAULT as usize;
@@ -64,7 +64,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<GetInvitationResponse> {
         let is_own = caller.user().is_ok_and(|(user, _)| user.as_str() == request.user);
         if !is_own {
-            self.check_admin(caller, "read the invitation of another user").await?;
+            self.admin_permit(caller, "read the invitation of another user").await?;
         }
         let user = check::handle(&request.user)?;
         self.shards().barriers(self.shards().ids()).await?;
@@ -86,12 +86,9 @@ impl<E: Env> Service<E> {
     fn roster_head(&self, invitation: &Signed, user: &Handle) -> Option<RosterHead> {
         let invitation: RoomInvitation = invitation.decode_unverified().ok()?;
         let wanted = Wanted::Id(RoomId::from_bytes(&invitation.room_id).ok()?);
-        let own = self.visible_here(user, &wanted).filter(|access| access.may.member.is_some());
+        let own = self.permit_here(user, &wanted, Action::Find).filter(|permit| permit.member().is_some());
         let is_member = own.is_some();
-        let inviters = || {
-            let access = self.visible_here(&invitation.actor_user.parse().ok()?, &wanted)?;
-            access.may.manage.then_some(access)
-        };
+        let inviters = || self.permit_here(&invitation.actor_user.parse().ok()?, &wanted, Action::Oversee);
         let row = own.or_else(inviters)?.row;
         Some(RosterHead { room_id: invitation.room_id, height: row.roster_height, hash: row.roster_hash, is_member })
     }
@@ -103,12 +100,12 @@ impl<E: Env> Service<E> {
         request: WithdrawInvitationRequest,
     ) -> Outcome<WithdrawInvitationResponse> {
         const STEP: &str = "withdraw an invitation";
-        self.check_admin(caller, STEP).await?;
+        let admin = self.admin_permit(caller, STEP).await?;
         let WithdrawInvitationRequest { request_id, user } = request;
         check::request_id(&request_id)?;
         check::handle(&user)?;
         self.enable_level(STEP, INVITATIONS_LEVEL).await?;
-        let withdraw = InvitationWithdraw { request_id, user, actor: caller.actor(), origin: self.origin(caller) };
+        let withdraw = InvitationWithdraw { request_id, user, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationWithdraw(withdraw)).await?;
         Ok(WithdrawInvitationResponse {})
     }
@@ -160,6 +157,6 @@ impl<E: Env> Service<E> {
         }
         self.check_inviter(&row).await?;
         self.enable_level("join a room by invitation", INVITATIONS_LEVEL).await?;
-        Ok(self.locate(room).ok_or_else(|| room.not_found())?.1)
+        self.shard_for_outsider(room).ok_or_else(|| room.not_found())
     }
 }

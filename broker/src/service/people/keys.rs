@@ -22,7 +22,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, Instant, now};
 
 use crate::service::check::unexpected;
-use crate::service::rooms::access::Wanted;
+use crate::service::permit::{Action, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 /// Longest wait for a letter when reading a mailbox.
@@ -94,10 +94,10 @@ impl<E: Env> Service<E> {
         let (own, _) = caller.user()?;
         if users.iter().any(|user| user != own) {
             let wanted = Wanted::of(room)?;
-            let is_in = |user: &Handle| self.visible_here(user, &wanted).is_some();
+            let is_in = |user: &Handle| self.permit_here(user, &wanted, Action::Find).is_some();
             if !is_in(own) || !users.iter().all(is_in) {
                 // This node may not know the room's newest members yet.
-                self.visible_now(caller, &wanted).await?;
+                self.permit_now(caller, &wanted, Action::Find).await?;
             }
             users.retain(|user| user == own || is_in(user));
         }
@@ -107,8 +107,8 @@ impl<E: Env> Service<E> {
     /// The newest message that the caller's device has sealed for a room.
     pub async fn last_sealed(&self, caller: &Caller, request: LastSealedRequest) -> Outcome<LastSealedResponse> {
         let (_, device) = caller.user()?;
-        let access = self.visible_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        let last = self.shards().group(access.shard)?.view(|machine| machine.last_sealed(access.room, device));
+        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Find).await?;
+        let last = self.shards().group(permit.shard)?.view(|machine| machine.last_sealed(permit.room, device));
         let (session_id, index) = last.unwrap_or_default();
         Ok(LastSealedResponse { session_id, index })
     }

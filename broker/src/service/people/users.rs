@@ -25,7 +25,7 @@ const REKEY_LEVEL: u32 = 5;
 impl<E: Env> Service<E> {
     /// Adds a user, with a first device list if the request has one.
     pub async fn add_user(&self, caller: &Caller, request: AddUserRequest) -> Outcome<AddUserResponse> {
-        self.check_admin(caller, "add user").await?;
+        let admin = self.admin_permit(caller, "add user").await?;
         let handle = check::handle(&request.handle)?;
         let user_key = check::key("user_key", &request.user_key)?;
         let role = check::role(request.role)?;
@@ -38,8 +38,8 @@ impl<E: Env> Service<E> {
             handle: request.handle,
             user_key: request.user_key,
             role: role.into(),
-            actor: caller.actor(),
-            origin: self.origin(caller),
+            actor: admin.actor(),
+            origin: self.origin(admin),
         };
         let Changed { index: applied_index, user, created, .. } = self.change(Command::UserAdd(add)).await?;
         if let Some(list) = &request.device_list {
@@ -58,7 +58,7 @@ impl<E: Env> Service<E> {
 
     /// Lists a page of users.
     pub async fn list_users(&self, caller: &Caller, request: ListUsersRequest) -> Outcome<ListUsersResponse> {
-        self.check_admin(caller, "list users").await?;
+        self.admin_permit(caller, "list users").await?;
         let size = check::page_size("page_size", request.page_size)?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
@@ -83,15 +83,15 @@ impl<E: Env> Service<E> {
     /// Restores a revoked user's access.
     pub async fn reinstate_user(&self, caller: &Caller, request: ReinstateUserRequest) -> Outcome<(User, Vec<String>)> {
         let ReinstateUserRequest { request_id, handle } = request;
-        self.check_admin(caller, "reinstate user").await?;
+        self.admin_permit(caller, "reinstate user").await?;
         self.check_rekeyed(&check::handle(&handle)?).await?;
         self.change_user(caller, "reinstate user", request_id, handle, UserRole::Unspecified, UserStatus::Active).await
     }
 
     /// Replaces a user's key that was lost or stolen.
     pub async fn rekey_user(&self, caller: &Caller, request: RekeyUserRequest) -> Outcome<RekeyUserResponse> {
-        self.check_admin(caller, "change the key of a user").await?;
-        let (admin, device) = caller.user().map_err(|_| {
+        let admin = self.admin_permit(caller, "change the key of a user").await?;
+        let (signer, device) = caller.user().map_err(|_| {
             Failure::forbidden(
                 "change the key of a user: an admin must sign the change, but requests through the node's local Unix \
                  socket have no signing key; add an admin with `unibus-node admin add`, and run `unibusctl user \
@@ -103,9 +103,9 @@ impl<E: Env> Service<E> {
             request.change.ok_or_else(|| Failure::invalid("change: not set, expected a signed change of a key"))?;
         let change = verify_key_change(self.inner.parts.identity.cluster, &proof)?;
         check::handle(&change.user)?;
-        if change.actor_user != admin.as_str() || change.actor_device != device.0[..] {
+        if change.actor_user != signer.as_str() || change.actor_device != device.0[..] {
             return Err(Failure::forbidden(format!(
-                "change: it was signed by {}, expected {admin}",
+                "change: it was signed by {}, expected {signer}",
                 change.actor_user
             )));
         }
@@ -114,8 +114,8 @@ impl<E: Env> Service<E> {
         let rekey = UserRekey {
             request_id: request_id.clone(),
             change: Some(proof),
-            actor: caller.actor(),
-            origin: self.origin(caller),
+            actor: admin.actor(),
+            origin: self.origin(admin),
         };
         let Changed { missing, .. } = self.change(Command::UserRekey(rekey)).await?;
         // The devices of the old key have ended: the user may sign in with the new key.
@@ -162,12 +162,11 @@ impl<E: Env> Service<E> {
         role: UserRole,
         status: UserStatus,
     ) -> Outcome<(User, Vec<String>)> {
-        self.check_admin(caller, what).await?;
+        let admin = self.admin_permit(caller, what).await?;
         check::handle(&handle)?;
         check::request_id(&request_id)?;
         let (role, status) = (role.into(), status.into());
-        let change =
-            UserChange { request_id, handle, role, status, actor: caller.actor(), origin: self.origin(caller) };
+        let change = UserChange { request_id, handle, role, status, actor: admin.actor(), origin: self.origin(admin) };
         self.change(Command::UserChange(change)).await.map(|changed| (changed.user, changed.missing))
     }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search};
+use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -25,8 +25,8 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
-use super::access::{Access, Wanted};
 use crate::service::check::unexpected;
+use crate::service::permit::{Action, Permit, Refusal, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Most entries without work that are passed over in search of the oldest message.
@@ -53,7 +53,7 @@ const BUSIEST_MAX: usize = 100;
 
 /// The consumer of a request, in a room that its user may read.
 struct Asked {
-    access: Access,
+    permit: Permit,
     /// The caller.
     actor: Handle,
     /// The user whose consumer it is.
@@ -80,25 +80,25 @@ pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, Co
 
 impl Asked {
     fn reference(&self) -> Option<ConsumerRef> {
-        let (room_id, user, name) = (self.access.room.to_bytes(), self.user.to_string(), self.name.to_string());
+        let (room_id, user, name) = (self.permit.room.to_bytes(), self.user.to_string(), self.name.to_string());
         Some(ConsumerRef { room_id, user, name })
     }
 
     /// The sequence at which the caller became a member, in an encrypted room.
     fn member_since(&self) -> Option<u64> {
-        let is_encrypted = self.access.row.policy.is_some_and(|policy| policy.encrypt);
-        self.access.may.member.as_ref().filter(|_| is_encrypted).map(|member| member.since_sequence)
+        let is_encrypted = self.permit.row.policy.is_some_and(|policy| policy.encrypt);
+        self.permit.member().filter(|_| is_encrypted).map(|member| member.since_sequence)
     }
 
     /// The same, if the workers of later members have declined jobs from there on.
     fn takes_declined_from<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
-        self.member_since().filter(|since| machine.has_declined(self.access.room, (&self.user, &self.name), *since))
+        self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
     }
 
     fn not_found(&self) -> Failure {
         let has = if self.user == self.actor { "you have".into() } else { format!("{} has", self.user) };
         let message =
-            format!("consumer {}: {has} no consumer with that name in {}", self.name, self.access.row.subject);
+            format!("consumer {}: {has} no consumer with that name in {}", self.name, self.permit.row.subject);
         Failure::new(ErrorCode::ConsumerNotFound, message)
     }
 }
@@ -107,31 +107,32 @@ impl<E: Env> Service<E> {
     async fn asked(&self, caller: &Caller, room: Option<&RoomRef>, name: &str, purpose: Use) -> Outcome<Asked> {
         let (actor, _) = caller.user()?;
         let wanted = Wanted::of(room)?;
-        let access = self.readable(caller, &wanted).await?;
+        let permit = self.permit(caller, &wanted, Action::Read).await?;
         let (user, name) = owner_and_name(actor, name)?;
-        let mut asked = Asked { access, actor: actor.clone(), user, name };
+        let mut asked = Asked { permit, actor: actor.clone(), user, name };
         if asked.user == *actor {
             return Ok(asked);
         }
         // The sharing may have ended a moment ago.
-        asked.access = self.readable_now(caller, &wanted).await?;
-        self.check_use(&asked, &asked.access, purpose)?;
+        asked.permit = self.permit_now(caller, &wanted, Action::Read).await?;
+        self.check_use(&asked, &asked.permit, purpose)?;
         Ok(asked)
     }
 
-    fn check_use(&self, Asked { actor, user, name, .. }: &Asked, access: &Access, purpose: Use) -> Outcome<()> {
+    fn check_use(&self, Asked { actor, user, name, .. }: &Asked, permit: &Permit, purpose: Use) -> Outcome<()> {
         if actor == user {
             return Ok(());
         }
-        if access.may.manage {
-            return self.check_member_key(actor, access);
+        match self.decide(actor, permit, Action::Moderate) {
+            Err(Refusal::NoRight) => {}
+            decided => return decided.map_err(|_| other_key(&permit.row, actor.as_str()).into()),
         }
         let shared =
-            self.shards().group(access.shard)?.view(|machine| machine.consumer_shared_with(access.room, user, name));
+            self.shards().group(permit.shard)?.view(|machine| machine.consumer_shared_with(permit.room, user, name));
         if purpose == Use::Work && shared.is_some_and(|users| users.iter().any(|user| user == actor.as_str())) {
             return Ok(());
         }
-        let subject = &access.row.subject;
+        let subject = &permit.row.subject;
         let remedy = match purpose {
             Use::Work => format!("ask {user} to run: unibusctl consumer put {subject} {name} --share {actor}"),
             Use::Repair => format!("only {user} and the admins of the room may change or remove it"),
@@ -143,8 +144,8 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns whether a work queue keeps the jobs that this caller skips, on request or because the caller may not purge it.
-    fn keeps_skipped(&self, Asked { access, actor, .. }: &Asked, is_wanted: bool) -> bool {
-        let may_purge = access.may.manage && self.check_member_key(actor, access).is_ok();
+    fn keeps_skipped(&self, Asked { permit, actor, .. }: &Asked, is_wanted: bool) -> bool {
+        let may_purge = self.decide(actor, permit, Action::Purge).is_ok();
         (is_wanted || !may_purge) && self.shards().feature_level() >= JOBS_LEVEL
     }
 
@@ -153,7 +154,7 @@ impl<E: Env> Service<E> {
         let mut asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
         self.needs_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
-        asked.access = self.readable_now(caller, &Wanted::Id(asked.access.room)).await?;
+        asked.permit = self.permit_now(caller, &Wanted::Id(asked.permit.room), Action::Read).await?;
         let must_exist = request.must_exist || asked.user != asked.actor;
         if request.sharing.is_some() {
             self.enable_work_queues(&format!("consumer {}: sharing", asked.name)).await?;
@@ -170,10 +171,10 @@ impl<E: Env> Service<E> {
         let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
-            None if asked.access.row.until_acked => From::Earliest(Earliest {}),
+            None if asked.permit.row.until_acked => From::Earliest(Earliest {}),
             None => From::Latest(Latest {}),
         };
-        let next_sequence = self.start_position(&asked.access, start).await?;
+        let next_sequence = self.start_position(&asked.permit, start).await?;
         let put = ConsumerPut {
             consumer: asked.reference(),
             settings: request.settings,
@@ -188,13 +189,13 @@ impl<E: Env> Service<E> {
             key_header: request.key_header,
             keeps_skipped: self.keeps_skipped(&asked, request.keeps_skipped),
         };
-        match self.shards().propose_and_see(asked.access.shard, Command::ConsumerPut(put)).await? {
+        match self.shards().propose_and_see(asked.permit.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
-                let Asked { access, user, name, .. } = asked;
-                let replica = self.shards().group(access.shard)?;
+                let Asked { permit, user, name, .. } = asked;
+                let replica = self.shards().group(permit.shard)?;
                 let undelivered =
-                    replica.view(|machine| machine.consumer_backlog(access.room, &user, &name)).unwrap_or(0);
-                reply.consumer = reply.consumer.map(|it| Consumer { subject: access.row.subject, undelivered, ..it });
+                    replica.view(|machine| machine.consumer_backlog(permit.room, &user, &name)).unwrap_or(0);
+                reply.consumer = reply.consumer.map(|it| Consumer { subject: permit.row.subject, undelivered, ..it });
                 Ok(reply)
             }
             (_, other) => Err(unexpected("consumer put", &other)),
@@ -203,11 +204,11 @@ impl<E: Env> Service<E> {
 
     /// Returns true if a partial change can be proposed. Fails if the consumer exists and an older node would change
     /// all of it; returns false if it does not exist, where the difference does not matter.
-    async fn changes_in_part(&self, Asked { access, user, name, .. }: &Asked) -> Outcome<bool> {
+    async fn changes_in_part(&self, Asked { permit, user, name, .. }: &Asked) -> Outcome<bool> {
         if self.shards().feature_level() >= WAITS_LEVEL {
             return Ok(true);
         }
-        let known = self.shards().group(access.shard)?.view(|machine| machine.consumers(access.room, user));
+        let known = self.shards().group(permit.shard)?.view(|machine| machine.consumers(permit.room, user));
         if !known.iter().any(|consumer| consumer.name == name.as_str()) {
             return Ok(false);
         }
@@ -227,22 +228,22 @@ impl<E: Env> Service<E> {
         request: ListConsumersRequest,
     ) -> Outcome<ListConsumersResponse> {
         let (user, _) = caller.user()?;
-        let is_admin = request.of_all_users && self.check_admin(caller, "list consumers").await.is_ok();
+        let is_admin = request.of_all_users && self.admin_permit(caller, "list consumers").await.is_ok();
         if request.room.is_none() {
             return self.busiest_consumers(user, request.of_all_users, is_admin).await;
         }
-        let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        let sees_all = is_admin || request.of_all_users && access.may.manage;
-        let replica = self.shards().group(access.shard)?;
+        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
+        let sees_all = is_admin || request.of_all_users && self.decide(user, &permit, Action::Oversee).is_ok();
+        let replica = self.shards().group(permit.shard)?;
         let (found, others) = replica.view(|machine| {
-            let mut consumers = machine.consumers_of_all(access.room);
+            let mut consumers = machine.consumers_of_all(permit.room);
             let all = consumers.len();
             consumers.retain(|consumer| {
                 sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared(consumer, user)
             });
             let others = (all - consumers.len()) as u32;
-            let row = machine.room(access.room).unwrap_or_default();
-            let todo = |consumer| ToDo::of(access.shard, access.room, &row, consumer);
+            let row = machine.room(permit.room).unwrap_or_default();
+            let todo = |consumer| ToDo::of(permit.shard, permit.room, &row, consumer);
             (consumers.into_iter().map(todo).collect::<Vec<_>>(), others)
         });
         let mut consumers = Vec::new();
@@ -333,12 +334,12 @@ impl<E: Env> Service<E> {
     /// A page of the dead messages of a consumer, with the reasons.
     pub async fn list_dead(&self, caller: &Caller, request: ListDeadRequest) -> Outcome<ListDeadResponse> {
         let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
-        self.shards().barrier(asked.access.shard).await?;
-        let replica = self.shards().group(asked.access.shard)?;
+        self.shards().barrier(asked.permit.shard).await?;
+        let replica = self.shards().group(asked.permit.shard)?;
         let page = DEAD_MAX as usize;
         let consumer = (&asked.user, &asked.name);
         let found =
-            replica.view(|machine| machine.dead_page(asked.access.room, consumer, request.from_sequence, page + 1));
+            replica.view(|machine| machine.dead_page(asked.permit.room, consumer, request.from_sequence, page + 1));
         let mut messages = found.ok_or_else(|| asked.not_found())?;
         let next_sequence = messages.get(page).map_or(0, |next| next.sequence);
         messages.truncate(page);
@@ -352,10 +353,10 @@ impl<E: Env> Service<E> {
         request: ExplainDeliveryRequest,
     ) -> Outcome<ExplainDeliveryResponse> {
         let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
-        self.shards().barrier(asked.access.shard).await?;
-        let replica = self.shards().group(asked.access.shard)?;
+        self.shards().barrier(asked.permit.shard).await?;
+        let replica = self.shards().group(asked.permit.shard)?;
         let consumer = (&asked.user, &asked.name);
-        let found = replica.view(|machine| machine.explain_delivery(asked.access.room, consumer, request.sequence));
+        let found = replica.view(|machine| machine.explain_delivery(asked.permit.room, consumer, request.sequence));
         found.ok_or_else(|| asked.not_found())
     }
 
@@ -367,7 +368,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<RemoveConsumerResponse> {
         let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
         let remove = ConsumerRemove { consumer: asked.reference() };
-        self.shards().propose(asked.access.shard, Command::ConsumerRemove(remove)).await?;
+        self.shards().propose(asked.permit.shard, Command::ConsumerRemove(remove)).await?;
         Ok(RemoveConsumerResponse {})
     }
 
@@ -388,16 +389,16 @@ impl<E: Env> Service<E> {
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         if wait_ms == 0 {
             // A caller that does not wait gets everything committed before its request.
-            self.shards().barrier(asked.access.shard).await?;
+            self.shards().barrier(asked.permit.shard).await?;
         }
-        let Asked { access, user, name, .. } = &asked;
-        let replica = self.shards().group(access.shard)?;
-        let overflows = || replica.view(|machine| machine.consumer_overflows(access.room, user, name));
+        let Asked { permit, user, name, .. } = &asked;
+        let replica = self.shards().group(permit.shard)?;
+        let overflows = || replica.view(|machine| machine.consumer_overflows(permit.room, user, name));
         let mut looked_at = count_max as usize * if overflows() { 2 } else { 1 };
         let mut patience = Duration::ZERO;
         let mut response = FetchResponse::default();
         while self.until_ready(&asked, fetch_id, ends, patience).await? {
-            let keys = self.next_keys(access, (user, name), looked_at).await?;
+            let keys = self.next_keys(permit, (user, name), looked_at).await?;
             let takes_declined_from = replica.view(|machine| asked.takes_declined_from(machine));
             let fetch = ConsumerFetch {
                 consumer: asked.reference(),
@@ -407,7 +408,7 @@ impl<E: Env> Service<E> {
                 confirmed,
                 takes_declined_from,
             };
-            let fetched = match self.shards().propose_and_see(asked.access.shard, Command::ConsumerFetch(fetch)).await?
+            let fetched = match self.shards().propose_and_see(asked.permit.shard, Command::ConsumerFetch(fetch)).await?
             {
                 (_, Reply::Fetched(fetched)) => fetched,
                 (_, other) => return Err(unexpected("consumer fetch", &other)),
@@ -423,9 +424,9 @@ impl<E: Env> Service<E> {
             patience = CLOCKS_APART;
         }
 
-        let now_ms = self.shards().log_time_now(access.shard);
+        let now_ms = self.shards().log_time_now(permit.shard);
         response.missed =
-            replica.view(|machine| machine.recently_missed(access.room, (user, name), now_ms)).unwrap_or(0);
+            replica.view(|machine| machine.recently_missed(permit.room, (user, name), now_ms)).unwrap_or(0);
         Ok(response)
     }
 
@@ -459,16 +460,16 @@ impl<E: Env> Service<E> {
             reasons.clear();
         }
 
-        let Asked { access, actor, user, name } = asked;
+        let Asked { permit, actor, user, name } = asked;
         let knows_jobs = self.shards().feature_level() >= JOBS_LEVEL;
         let unreadable = unreadable && knows_jobs;
         let mut set_aside = Vec::new();
         if unreadable && settlements.len() <= BATCH_MESSAGES_MAX {
             // This node must know the membership and the sharing under which another node has delivered the jobs.
-            self.shards().barrier(access.shard).await?;
-            let replica = self.shards().group(access.shard)?;
+            self.shards().barrier(permit.shard).await?;
+            let replica = self.shards().group(permit.shard)?;
             let times =
-                replica.view(|machine| machine.times_to_set_aside(access.room, (user, name), actor, &settlements));
+                replica.view(|machine| machine.times_to_set_aside(permit.room, (user, name), actor, &settlements));
             set_aside = times.unwrap_or_default();
         }
         let ack = ConsumerAck {
@@ -483,7 +484,7 @@ impl<E: Env> Service<E> {
             member_since: asked.member_since().filter(|_| unreadable).unwrap_or(0),
             long_delays: long_delays && knows_jobs,
         };
-        self.shards().propose(access.shard, Command::ConsumerAck(ack)).await?;
+        self.shards().propose(permit.shard, Command::ConsumerAck(ack)).await?;
         Ok(AckResponse { set_aside })
     }
 
@@ -491,20 +492,20 @@ impl<E: Env> Service<E> {
     /// this node's clock, it waits for `patience` more.
     async fn until_ready(
         &self,
-        asked @ Asked { access, user, name, .. }: &Asked,
+        asked @ Asked { permit, user, name, .. }: &Asked,
         fetch_id: u64,
         ends: InstantOf<E>,
         patience: Duration,
     ) -> Outcome<bool> {
-        let replica = self.shards().group(access.shard)?;
+        let replica = self.shards().group(permit.shard)?;
         let _waiter = replica.await_commits();
         loop {
             let applied = replica.applied_index();
-            let pause = match replica.view(|machine| machine.fetch_ready_ms(access.room, user, name, fetch_id)) {
+            let pause = match replica.view(|machine| machine.fetch_ready_ms(permit.room, user, name, fetch_id)) {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
                 Some(_) if replica.view(|machine| asked.takes_declined_from(machine)).is_some() => return Ok(true),
-                Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(access.shard))),
+                Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(permit.shard))),
             };
             if pause.is_zero() {
                 sleep::<E>(patience).await;
@@ -516,7 +517,7 @@ impl<E: Env> Service<E> {
             }
             // Callers without fetch ids expect empty answers during an outage, and may exit on an error.
             if fetch_id != 0 {
-                self.shards().check_current("fetch", |group| group == access.shard)?;
+                self.shards().check_current("fetch", |group| group == permit.shard)?;
             }
             replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK)).await.ok();
         }
@@ -527,27 +528,28 @@ impl<E: Env> Service<E> {
     async fn read_out(&self, asked: &Asked, fetched: FetchReply, bytes_max: usize) -> Outcome<FetchResponse> {
         let mut out = ReadOut { bytes_max, ..ReadOut::default() };
         for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_of(run) + GAP_MAX) {
-            self.read_runs(&asked.access, runs, &mut out).await?;
+            self.read_runs(&asked.permit, runs, &mut out).await?;
         }
         let ReadOut { chunk, deliveries, others, .. } = out;
         if !others.is_empty() {
             self.tell_consumer(asked, AckRequest { settlements: others, ..AckRequest::default() }).await?;
         }
         // The entries may lie behind a removal that this node has applied since.
-        let wanted = Wanted::Id(asked.access.room);
-        let access = self.readable_here(&asked.actor, &wanted).ok_or_else(|| self.gone(&asked.actor, &wanted))?;
-        self.check_use(asked, &access, Use::Work)?;
-        let mut batch = DeliveryBatch::new(access.room.to_bytes(), access.row.subject.into());
+        let wanted = Wanted::Id(asked.permit.room);
+        let permit =
+            self.permit_here(&asked.actor, &wanted, Action::Read).ok_or_else(|| self.gone(&asked.actor, &wanted))?;
+        self.check_use(asked, &permit, Use::Work)?;
+        let mut batch = DeliveryBatch::new(permit.room.to_bytes(), permit.row.subject.into());
         if !deliveries.is_empty() {
             batch.push(chunk.finish());
         }
         let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
-        let history = Some(self.history_of(access.shard)?);
+        let history = Some(self.history_of(permit.shard)?);
         Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
     /// Reads runs that lie close together, in as few reads as their size allows.
-    async fn read_runs(&self, access: &Access, runs: &[HandedOut], out: &mut ReadOut) -> Outcome<()> {
+    async fn read_runs(&self, permit: &Permit, runs: &[HandedOut], out: &mut ReadOut) -> Outcome<()> {
         let last_end = runs.last().map_or(0, end_of);
         let mut read = Vec::<StoredDelivery>::new().into_iter();
         for run in runs {
@@ -559,7 +561,7 @@ impl<E: Env> Service<E> {
                 }
                 let bytes_left = out.bytes_max.saturating_sub(out.chunk.bytes()).max(1);
                 read = match self
-                    .read_timeline(access.shard, access.room, next, bytes_left, (last_end - next) as usize)
+                    .read_timeline(permit.shard, permit.room, next, bytes_left, (last_end - next) as usize)
                     .await
                 {
                     Ok(found) if found.is_empty() => break,

@@ -9,22 +9,22 @@ use unibus_proto::log::EntryKeys;
 use unibus_proto::signed::sha256;
 use unibus_raft_store::env::Env;
 
-use super::access::Access;
 use super::consumers::work_in;
+use crate::service::permit::Permit;
 use crate::service::{Outcome, Service};
 
 impl<E: Env> Service<E> {
     /// The keys of the entries that a consumer delivers next, at most `count_max`; `None` if it keeps no order.
     pub(super) async fn next_keys(
         &self,
-        access: &Access,
+        permit: &Permit,
         (user, name): (&Handle, &ConsumerName),
         count_max: usize,
     ) -> Outcome<Option<EntryKeys>> {
-        let replica = self.shards().group(access.shard)?;
-        let order = replica.view(|machine| machine.consumer_order(access.room, user, name));
+        let replica = self.shards().group(permit.shard)?;
+        let order = replica.view(|machine| machine.consumer_order(permit.room, user, name));
         let Some((header, first_sequence)) = order else { return Ok(None) };
-        let found = match self.read_timeline(access.shard, access.room, first_sequence, PAGE_BYTES_MAX, count_max).await
+        let found = match self.read_timeline(permit.shard, permit.room, first_sequence, PAGE_BYTES_MAX, count_max).await
         {
             Ok(found) => found,
             // Retention removed them since: the caller finds out, and asks again.

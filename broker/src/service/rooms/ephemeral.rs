@@ -12,8 +12,8 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::access::Access;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Outcome, Service};
 
 impl<E: Env> Service<E> {
@@ -22,15 +22,15 @@ impl<E: Env> Service<E> {
         &self,
         caller: &Caller,
         request: PublishRequest,
-        found: &Access,
+        found: &Permit,
     ) -> Outcome<PublishResponse> {
         let (user, device) = caller.user()?;
         self.inner.ephemeral.obtain(found.shard, user).await?;
         // The earlier checks of user, device and membership may be older than the leases.
         self.reauthenticate_stream(caller).await?;
-        let (access, refusals) = self.sealable(caller, found.room, &request.messages).await?;
+        let (permit, refusals) = self.sealable(caller, found.room, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
-        let mut writer = Writer { room: access.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
+        let mut writer = Writer { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
         let mut outcomes = Vec::new();
         for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
             if let Some(reject) = refusal {
@@ -63,17 +63,17 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         room: RoomId,
         messages: &[OutgoingMessage],
-    ) -> Outcome<(Access, Vec<Option<Reject>>)> {
+    ) -> Outcome<(Permit, Vec<Option<Reject>>)> {
         let (_, device) = caller.user()?;
-        let access = self.publishable(caller, room).await?;
-        let replica = self.shards().group(access.shard)?;
+        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        let replica = self.shards().group(permit.shard)?;
         let refusals = replica.view(|machine| machine.refusals(room, device, messages));
         if !refusals.iter().flatten().any(|reject| reject.error_code() == ErrorCode::EpochStale) {
-            return Ok((access, refusals));
+            return Ok((permit, refusals));
         }
-        self.shards().barrier(access.shard).await?;
-        let access = self.publishable(caller, room).await?;
-        Ok((access, replica.view(|machine| machine.refusals(room, device, messages))))
+        self.shards().barrier(permit.shard).await?;
+        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        Ok((permit, replica.view(|machine| machine.refusals(room, device, messages))))
     }
 
     /// Number of nodes that know which ephemeral rooms the subscribers of this one listen to.
@@ -82,8 +82,8 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns true if a room's messages are not stored.
-    pub(in crate::service) fn is_ephemeral(access: &Access) -> bool {
-        is_ephemeral(&access.row)
+    pub(in crate::service) fn is_ephemeral(permit: &Permit) -> bool {
+        is_ephemeral(&permit.row)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use unibus_machine::WIPES_LEVEL;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, Handle, NodeId};
+use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::{MessageErase, proposal::Command};
 use unibus_proto::peer::{WipeQuery, Wiped, node_request::Request, node_response::Response};
 use unibus_proto::v1::{
@@ -14,8 +14,8 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
 use super::messages::decode;
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service};
 use crate::shard::propose::node_error;
 
@@ -27,29 +27,27 @@ impl<E: Env> Service<E> {
     pub async fn erase_message(&self, caller: &Caller, request: EraseMessageRequest) -> Outcome<EraseMessageResponse> {
         let (user, _) = caller.user()?;
         let sequence = request.sequence;
-        let access = self.visible_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        check_manages(user, &access)?;
-        self.check_member_key(user, &access)?;
-        self.check_erasable(&access, sequence).await?;
+        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Moderate).await?;
+        self.check_erasable(&permit, sequence).await?;
         self.enable_level("erasing messages", WIPES_LEVEL).await?;
 
-        let erase = MessageErase { room_id: access.room.to_bytes(), user: user.to_string(), sequence };
-        self.shards().propose_and_see(access.shard, Command::MessageErase(erase)).await?;
-        tracing::info!(%user, room = access.row.subject, sequence, "a message was erased");
-        let number = self.shards().group(access.shard)?.view(|machine| machine.wipes().asked);
-        Ok(EraseMessageResponse { wipe: Some(Wipe { shard: access.shard.0, number }) })
+        let erase = MessageErase { room_id: permit.room.to_bytes(), user: user.to_string(), sequence };
+        self.shards().propose_and_see(permit.shard, Command::MessageErase(erase)).await?;
+        tracing::info!(%user, room = permit.row.subject, sequence, "a message was erased");
+        let number = self.shards().group(permit.shard)?.view(|machine| machine.wipes().asked);
+        Ok(EraseMessageResponse { wipe: Some(Wipe { shard: permit.shard.0, number }) })
     }
 
     /// Refuses a sequence at which there is something else than a message. One that is deleted already passes.
-    async fn check_erasable(&self, access: &Access, sequence: u64) -> Outcome<()> {
-        let subject = &access.row.subject;
-        if sequence >= access.row.next_sequence {
-            let head = access.row.next_sequence - 1;
+    async fn check_erasable(&self, permit: &Permit, sequence: u64) -> Outcome<()> {
+        let subject = &permit.row.subject;
+        if sequence >= permit.row.next_sequence {
+            let head = permit.row.next_sequence - 1;
             return Err(Failure::invalid(format!(
                 "room {subject} has no sequence {sequence}; its newest entry has sequence {head}"
             )));
         }
-        let stored = match self.read_timeline(access.shard, access.room, sequence, 1, 1).await {
+        let stored = match self.read_timeline(permit.shard, permit.room, sequence, 1, 1).await {
             Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(()),
             stored => stored?,
         };
@@ -67,24 +65,21 @@ impl<E: Env> Service<E> {
     pub async fn begin_wipe(&self, caller: &Caller, request: BeginWipeRequest) -> Outcome<BeginWipeResponse> {
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
-        let found = match self.visible_now(caller, &wanted).await {
-            Err(failure) if failure.code == ErrorCode::RoomClosed => self.removed(user, &wanted).ok_or(failure),
-            found => found,
-        };
-        let access = match found.and_then(|access| check_manages(user, &access).map(|()| access)) {
-            Ok(access) => access,
-            Err(refusal) => self.as_operator(caller, &wanted, refusal).await?,
-        };
+        let found = self.permit_now(caller, &wanted, Action::Oversee).await.or_else(|failure| {
+            let removed = (failure.code == ErrorCode::RoomClosed).then(|| self.removed(user, &wanted)).flatten();
+            self.require(user, &wanted, removed.ok_or(failure)?, Action::Oversee)
+        });
+        let (permit, _) = self.or_as_operator(caller, &wanted, found).await?;
         self.enable_level("wiping deleted messages", WIPES_LEVEL).await?;
 
         // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.
-        let shard = self.shards().group(access.shard)?;
-        let awaits_values = access.row.closed_ms > 0 && shard.view(|machine| machine.has_values(access.room));
-        if awaits_values || access.row.floor < access.row.purged_below {
+        let shard = self.shards().group(permit.shard)?;
+        let awaits_values = permit.row.closed_ms > 0 && shard.view(|machine| machine.has_values(permit.room));
+        if awaits_values || permit.row.floor < permit.row.purged_below {
             return Ok(BeginWipeResponse { wipe: None });
         }
-        let number = self.shards().begin_wipe(access.shard).await?;
-        Ok(BeginWipeResponse { wipe: Some(Wipe { shard: access.shard.0, number }) })
+        let number = self.shards().begin_wipe(permit.shard).await?;
+        Ok(BeginWipeResponse { wipe: Some(Wipe { shard: permit.shard.0, number }) })
     }
 
     /// Names the nodes that have not completed a wipe.
@@ -127,12 +122,4 @@ impl<E: Env> Service<E> {
             Err(failure) => node_error(&failure),
         }
     }
-}
-
-fn check_manages(user: &Handle, access: &Access) -> Outcome<()> {
-    if access.may.manage {
-        return Ok(());
-    }
-    let subject = &access.row.subject;
-    Err(Failure::forbidden(format!("{user} is not an admin of room {subject}; ask one of its admins")))
 }

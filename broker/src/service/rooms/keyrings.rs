@@ -17,8 +17,8 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
 use super::proof;
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 /// Members in one page of an audience. Reading a member's devices takes several rows.
@@ -30,20 +30,20 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
-        let (access, users) = self.confirmed_members(caller, &wanted, after.as_ref()).await?;
+        let (permit, users) = self.confirmed_members(caller, &wanted, after.as_ref()).await?;
 
         let mut members = users.iter().map(|user| self.audience_member(user)).collect::<Outcome<Vec<_>>>()?;
         let is_more = check::cut(&mut members, AUDIENCE_PAGE, Message::encoded_len);
         let next_page_token = if is_more { users[members.len() - 1].to_string() } else { String::new() };
         let roster = match after {
-            None => Some(self.roster_page(&access, request.from_height, request.from_epoch, PAGE_DEFAULT as usize)?),
+            None => Some(self.roster_page(&permit, request.from_height, request.from_epoch, PAGE_DEFAULT as usize)?),
             Some(_) => None,
         };
-        let (recovered_ms, keyring_id) = self.shards().group(access.shard)?.view(|machine| {
-            (machine.group_row().recovered_ms, machine.newest_keyring(access.room, user, device).unwrap_or_default())
+        let (recovered_ms, keyring_id) = self.shards().group(permit.shard)?.view(|machine| {
+            (machine.group_row().recovered_ms, machine.newest_keyring(permit.room, user, device).unwrap_or_default())
         });
-        let roster_hash = access.row.roster_hash;
-        let epoch = access.row.epoch;
+        let roster_hash = permit.row.roster_hash;
+        let epoch = permit.row.epoch;
         Ok(GetAudienceResponse { roster, roster_hash, epoch, recovered_ms, keyring_id, members, next_page_token })
     }
 
@@ -54,10 +54,10 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         wanted: &Wanted,
         after: Option<&Handle>,
-    ) -> Outcome<(Access, Vec<Handle>)> {
+    ) -> Outcome<(Permit, Vec<Handle>)> {
         let (user, _) = caller.user()?;
-        let members_of = |access: &Access| -> Outcome<Vec<Handle>> {
-            let page = self.shards().group(access.shard)?.view(|it| it.members(access.room, after, AUDIENCE_PAGE + 1));
+        let members_of = |permit: &Permit| -> Outcome<Vec<Handle>> {
+            let page = self.shards().group(permit.shard)?.view(|it| it.members(permit.room, after, AUDIENCE_PAGE + 1));
             Ok(page.into_iter().map(|(user, _)| user).collect())
         };
         let confirm = |users: &[Handle]| {
@@ -66,17 +66,18 @@ impl<E: Env> Service<E> {
         };
 
         // Usually the room has not changed, and all barriers run side by side.
-        let expected = self.visible_here(user, wanted).filter(Access::shows_audience);
+        let expected = self.permit_here(user, wanted, Action::SeeAudience);
         let expected_users = expected.as_ref().map(members_of).transpose()?.unwrap_or_default();
-        let (access, confirmed) = tokio::join!(self.with_audience_now(caller, wanted), confirm(&expected_users));
-        let access = access?;
-        let state = |access: &Access| (access.room, access.row.epoch, access.row.roster_height);
-        if expected.as_ref().map(state) == Some(state(&access)) {
-            return confirmed.map(|()| (access, expected_users));
+        let (permit, confirmed) =
+            tokio::join!(self.permit_now(caller, wanted, Action::SeeAudience), confirm(&expected_users));
+        let permit = permit?;
+        let state = |permit: &Permit| (permit.room, permit.row.epoch, permit.row.roster_height);
+        if expected.as_ref().map(state) == Some(state(&permit)) {
+            return confirmed.map(|()| (permit, expected_users));
         }
-        let users = members_of(&access)?;
+        let users = members_of(&permit)?;
         confirm(&users).await?;
-        Ok((access, users))
+        Ok((permit, users))
     }
 
     fn audience_member(&self, user: &Handle) -> Outcome<AudienceMember> {
@@ -102,26 +103,26 @@ impl<E: Env> Service<E> {
                 keyring.device.id, keyring.user
             )));
         }
-        let access = self.publishable(caller, keyring.room).await?;
+        let permit = self.permit(caller, &Wanted::Id(keyring.room), Action::Publish).await?;
         self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
         if keyring.terms.is_for_state {
-            self.enable_state(access.shard).await?;
+            self.enable_state(permit.shard).await?;
         }
         self.keep_deliverable(&mut request.wraps).await?;
-        self.shards().propose_and_see(access.shard, Command::KeyringPut(request)).await?;
+        self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await?;
         Ok(PutKeyringResponse {})
     }
 
     /// Gives stored keyrings to more devices.
     pub async fn add_wraps(&self, caller: &Caller, request: AddWrapsRequest) -> Outcome<AddWrapsResponse> {
         let (user, device) = caller.user()?;
-        let access = self.readable(caller, &Wanted::of(request.room.as_ref())?).await?;
+        let permit = self.permit(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
         self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
         let mut wraps = request.wraps;
         self.keep_deliverable(&mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
-        let add = WrapsAdd { room_id: access.room.to_bytes(), giver, wraps };
-        self.shards().propose(access.shard, Command::WrapsAdd(add)).await?;
+        let add = WrapsAdd { room_id: permit.room.to_bytes(), giver, wraps };
+        self.shards().propose(permit.shard, Command::WrapsAdd(add)).await?;
         Ok(AddWrapsResponse {})
     }
 
@@ -160,10 +161,10 @@ impl<E: Env> Service<E> {
         let wanted = Wanted::of(request.room.as_ref())?;
         let id = check::key("keyring_id", &request.keyring_id)?;
         let session = optional_id("session_id", &request.session_id)?;
-        let read = |access: Access| -> Outcome<GetKeyringResponse> {
-            Ok(self.shards().group(access.shard)?.view(|machine| GetKeyringResponse {
-                keyring: machine.keyring(access.room, &id, &readers),
-                ticket: session.and_then(|session| machine.ticket(access.room, &id, &session)).unwrap_or_default(),
+        let read = |permit: Permit| -> Outcome<GetKeyringResponse> {
+            Ok(self.shards().group(permit.shard)?.view(|machine| GetKeyringResponse {
+                keyring: machine.keyring(permit.room, &id, &readers),
+                ticket: session.and_then(|session| machine.ticket(permit.room, &id, &session)).unwrap_or_default(),
             }))
         };
 
@@ -173,16 +174,16 @@ impl<E: Env> Service<E> {
         };
 
         // Stored keys do not change, so only a missing one needs a barrier. The writer's device needs no wrap.
-        if let Some(access) = self.readable_here(caller.user()?.0, &wanted) {
-            let found = read(access)?;
+        if let Some(permit) = self.permit_here(caller.user()?.0, &wanted, Action::Read) {
+            let found = read(permit)?;
             let can_open = found.keyring.as_ref().is_some_and(|keyring| !keyring.wraps.is_empty() || is_own(keyring));
             if can_open && (session.is_none() || !found.ticket.is_empty()) {
                 return Ok(found);
             }
         }
-        let access = self.with_audience_now(caller, &wanted).await?;
-        let is_guest = !access.may.subscribe;
-        let found = read(access)?;
+        let permit = self.permit_now(caller, &wanted, Action::SeeAudience).await?;
+        let is_guest = self.decide(caller.user()?.0, &permit, Action::Read).is_err();
+        let found = read(permit)?;
         let is_hidden = is_guest && !found.keyring.as_ref().is_some_and(is_own);
         Ok(if is_hidden { GetKeyringResponse::default() } else { found })
     }
@@ -197,10 +198,10 @@ impl<E: Env> Service<E> {
         {
             return Err(Failure::new(ErrorCode::NoLeader, format!("list keyrings: {missing}")));
         }
-        let access = self.readable_now(caller, &wanted).await?;
-        let mut keyrings: Vec<_> = self.shards().group(access.shard)?.view(|machine| {
-            let ids = machine.keyring_ids(access.room, after, PAGE_MAX as usize);
-            ids.iter().filter_map(|id| machine.keyring(access.room, id, &readers)).collect()
+        let permit = self.permit_now(caller, &wanted, Action::Read).await?;
+        let mut keyrings: Vec<_> = self.shards().group(permit.shard)?.view(|machine| {
+            let ids = machine.keyring_ids(permit.room, after, PAGE_MAX as usize);
+            ids.iter().filter_map(|id| machine.keyring(permit.room, id, &readers)).collect()
         });
         check::cut(&mut keyrings, PAGE_MAX as usize, Message::encoded_len);
         Ok(ListKeyringsResponse { keyrings })

@@ -22,7 +22,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
 
@@ -50,8 +50,8 @@ impl<E: Env> Service<E> {
         }
         ids.iter().try_for_each(check_id)?;
         let room = RoomId::from_bytes(&request.room_id)?;
-        self.visible_now(caller, &Wanted::Id(room)).await?;
-        let replica = self.shards().group(self.publishable(caller, room).await?.shard)?;
+        self.permit_now(caller, &Wanted::Id(room), Action::Find).await?;
+        let replica = self.shards().group(self.permit(caller, &Wanted::Id(room), Action::Publish).await?.shard)?;
         let found_ids = replica.view(|machine| ids.iter().map(|id| machine.find_id(room, user, id)).collect());
         Ok(PublishResponse { request: request.request, found_ids, ..PublishResponse::default() })
     }
@@ -84,17 +84,17 @@ impl<E: Env> Service<E> {
         ProducerId::from_bytes(&request.producer_id)?;
         check::publish(&request)?;
         self.within_quota(user, &request.messages).await?;
-        let access = self.publishable(caller, room).await?;
-        self.check_signatures(caller, &access, &request)?;
+        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        self.check_signatures(caller, &permit, &request)?;
         if request.ttl_ms > 0 {
             self.needs_level("messages with a time to live", TTL_LEVEL).await?;
         }
         if let Some(level) = request.messages.iter().filter_map(|message| message.id.as_deref()).map(id_level).max() {
-            self.admit_ids(&access, level).await?;
+            self.admit_ids(&permit, level).await?;
         }
-        if Self::is_ephemeral(&access) {
+        if Self::is_ephemeral(&permit) {
             if request.ttl_ms > 0 {
-                let subject = &access.row.subject;
+                let subject = &permit.row.subject;
                 let message =
                     format!("publish: {subject} is ephemeral and stores no messages; publish without a time to live");
                 return Err(Failure::invalid(message));
@@ -104,18 +104,18 @@ impl<E: Env> Service<E> {
                     "publish: the room is ephemeral and cannot store files; use another room",
                 ));
             }
-            let sent = self.publish_ephemeral(caller, request, &access).await?;
+            let sent = self.publish_ephemeral(caller, request, &permit).await?;
             return Ok(std::future::ready(Ok(sent)).left_future());
         }
-        if access.row.until_acked && request.messages.iter().any(|message| message.part) {
+        if permit.row.until_acked && request.messages.iter().any(|message| message.part) {
             return Err(Failure::invalid(format!(
                 "publish: {} is a work queue (`--retain work`) and cannot store files; upload the file to another \
                  room, and publish a message with the file's id to the work queue",
-                access.row.subject
+                permit.row.subject
             )));
         }
         if request.messages.iter().any(|message| message.reply_to.is_some()) {
-            self.enable_reply_checks(access.shard).await?;
+            self.enable_reply_checks(permit.shard).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         let group = PublishGroup {
@@ -130,9 +130,9 @@ impl<E: Env> Service<E> {
             kept_ms: self.producer_kept_ms(request.kept_ms),
             ttl_ms: request.ttl_ms,
         };
-        let queued = match self.size_limit(&access.row).filter(|_| !is_question) {
-            Some(limit) => self.publish_within(limit, access, group, spans)?.boxed().left_future(),
-            None => self.shards().publish(access.shard, group, spans)?.right_future(),
+        let queued = match self.size_limit(&permit.row).filter(|_| !is_question) {
+            Some(limit) => self.publish_within(limit, permit, group, spans)?.boxed().left_future(),
+            None => self.shards().publish(permit.shard, group, spans)?.right_future(),
         };
         let service = self.clone();
         let stored = async move {
@@ -153,14 +153,14 @@ impl<E: Env> Service<E> {
     }
 
     /// Checks that a room can remember more message ids, and that the cluster has the feature level that they need.
-    pub(super) async fn admit_ids(&self, access: &Access, level: u32) -> Outcome<()> {
-        let subject = &access.row.subject;
-        if Self::is_ephemeral(access) {
+    pub(super) async fn admit_ids(&self, permit: &Permit, level: u32) -> Outcome<()> {
+        let subject = &permit.row.subject;
+        if Self::is_ephemeral(permit) {
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
         self.needs_level("messages with an id", level).await?;
-        if self.shards().group(access.shard)?.view(|machine| machine.takes_ids(access.room)) {
+        if self.shards().group(permit.shard)?.view(|machine| machine.takes_ids(permit.room)) {
             return Ok(());
         }
         let message = format!(
@@ -199,17 +199,17 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
         let from = request.from_sequence;
-        let access = match self.readable_here(user, &wanted).filter(|access| from <= access.row.next_sequence) {
-            Some(access) => access,
-            None => self.with_audience_now(caller, &wanted).await?,
-        };
-        check_position(&access.row, from)?;
-        let stored = self.read_timeline(access.shard, access.room, from, PAGE_BYTES_MAX, count).await?;
+        let permit =
+            match self.permit_here(user, &wanted, Action::Read).filter(|permit| from <= permit.row.next_sequence) {
+                Some(permit) => permit,
+                None => self.permit_now(caller, &wanted, Action::SeeAudience).await?,
+            };
+        check_position(&permit.row, from)?;
+        let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count).await?;
         // The entries may lie behind a removal that this node has applied since.
-        let now = self.visible_here(user, &wanted).filter(Access::shows_audience);
-        let now = now.ok_or_else(|| self.gone(user, &wanted))?;
+        let now = self.permit_here(user, &wanted, Action::SeeAudience).ok_or_else(|| self.gone(user, &wanted))?;
         let mut deliveries = decode(&stored)?;
-        if !now.may.subscribe {
+        if self.decide(user, &now, Action::Read).is_err() {
             deliveries.iter_mut().for_each(|delivery| hide_unless_of(user, delivery));
         }
         self.counters().delivered(deliveries.len());

@@ -1,7 +1,6 @@
 //! Rooms: reading them, and changing their rosters by signed events. Events are verified here as well as in `apply`,
 //! so that a bad one costs no log entry.
 
-pub(super) mod access;
 pub(super) mod consumers;
 pub(super) mod directory;
 mod entry_keys;
@@ -36,8 +35,8 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::check::unexpected;
+use super::permit::{Action, Permit, Wanted};
 use super::{Caller, Failure, Outcome, Service, check};
-use access::{Access, Wanted};
 
 /// Most subjects that one call examines; a page may be shorter than requested, and its token continues.
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
@@ -67,20 +66,21 @@ impl<E: Env> Service<E> {
         }
         self.enable_guests(&document).await?;
         let created = self.make_room(creation.room, event, actor).await?;
-        let access = self.readable(caller, &Wanted::Id(creation.room)).await?;
-        Ok(CreateRoomResponse { room: Some(self.describe(&access)), created })
+        let permit = self.permit(caller, &Wanted::Id(creation.room), Action::Read).await?;
+        Ok(CreateRoomResponse { room: Some(self.describe(&permit)), created })
     }
 
     /// Returns one room.
     pub async fn get_room(&self, caller: &Caller, request: GetRoomRequest) -> Outcome<GetRoomResponse> {
         let wanted = Wanted::of(request.room.as_ref())?;
         if request.leader_only {
-            let access = self.visible_here(caller.user()?.0, &wanted).filter(|access| !Self::is_ephemeral(access));
-            let leader = access.map_or(0, |access| self.describe(&access).leader);
+            let permit =
+                self.permit_here(caller.user()?.0, &wanted, Action::Find).filter(|permit| !Self::is_ephemeral(permit));
+            let leader = permit.map_or(0, |permit| self.describe(&permit).leader);
             return Ok(GetRoomResponse { room: Some(Room { leader, ..Room::default() }) });
         }
-        let access = self.visible_now(caller, &wanted).await?;
-        Ok(GetRoomResponse { room: Some(self.describe(&access)) })
+        let permit = self.permit_now(caller, &wanted, Action::Find).await?;
+        Ok(GetRoomResponse { room: Some(self.describe(&permit)) })
     }
 
     /// Lists a page of the rooms where the caller has any right.
@@ -100,9 +100,9 @@ impl<E: Env> Service<E> {
             let is_last = page.len() < LOOK;
             for (subject, room) in page {
                 let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
-                let access = matches.then(|| self.visible_here(user, &Wanted::Id(room))).flatten();
+                let permit = matches.then(|| self.permit_here(user, &Wanted::Id(room), Action::Find)).flatten();
                 (after, last) = (Some(subject), Some(room));
-                let found = access.map(|access| self.describe(&access));
+                let found = permit.map(|permit| self.describe(&permit));
                 bytes += found.as_ref().map_or(0, Message::encoded_len);
                 rooms.extend(found);
                 if rooms.len() == size || bytes >= PAGE_BYTES_MAX {
@@ -133,9 +133,9 @@ impl<E: Env> Service<E> {
     pub async fn list_members(&self, caller: &Caller, request: ListMembersRequest) -> Outcome<ListMembersResponse> {
         let size = check::page_size("page_size", request.page_size)?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
-        let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        let shard = self.shards().group(access.shard)?;
-        let mut page = shard.view(|machine| machine.members(access.room, after.as_ref(), size + 1));
+        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
+        let shard = self.shards().group(permit.shard)?;
+        let mut page = shard.view(|machine| machine.members(permit.room, after.as_ref(), size + 1));
         let is_more = check::cut(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(last, _)| last.to_string());
         let member = |(user, row): (Handle, unibus_proto::row::MemberRow)| RoomMember {
@@ -151,29 +151,29 @@ impl<E: Env> Service<E> {
     pub async fn read_roster(&self, caller: &Caller, request: ReadRosterRequest) -> Outcome<ReadRosterResponse> {
         let size = check::page_size("page_size", request.page_size)?;
         let wanted = Wanted::of(request.room.as_ref())?;
-        let access = match self.with_audience_now(caller, &wanted).await {
-            Ok(access) => access,
+        let permit = match self.permit_now(caller, &wanted, Action::SeeAudience).await {
+            Ok(permit) => permit,
             Err(failure) => self.removed(caller.user()?.0, &wanted).ok_or(failure)?,
         };
-        self.roster_page(&access, request.from_height, request.from_epoch, size)
+        self.roster_page(&permit, request.from_height, request.from_epoch, size)
     }
 
     /// A page of a room's roster events and epoch bumps, from the local replica.
     fn roster_page(
         &self,
-        access: &Access,
+        permit: &Permit,
         from_height: u64,
         from_epoch: u64,
         size: usize,
     ) -> Outcome<ReadRosterResponse> {
-        let (mut entries, mut bumps) = self.shards().group(access.shard)?.view(|machine| {
-            (machine.roster(access.room, from_height, size + 1), machine.epoch_bumps(access.room, from_epoch, size + 1))
+        let (mut entries, mut bumps) = self.shards().group(permit.shard)?.view(|machine| {
+            (machine.roster(permit.room, from_height, size + 1), machine.epoch_bumps(permit.room, from_epoch, size + 1))
         });
         let has_more_entries = check::cut(&mut entries, size, Message::encoded_len);
         let has_more_bumps = check::cut(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
-        let history = self.history_of(access.shard)?;
-        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&access.row), history })
+        let history = self.history_of(permit.shard)?;
+        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history })
     }
 
     /// Appends a signed event to the roster.
@@ -193,12 +193,12 @@ impl<E: Env> Service<E> {
         }
         let shard = match &document.invitation {
             Some(proof) => self.admit_invited(user, &wanted, proof).await?,
-            None => match self.readable(caller, &wanted).await {
-                Ok(access) => access.shard,
+            None => match self.permit(caller, &wanted, Action::Read).await {
+                Ok(permit) => permit.shard,
                 // So must one of the event that removed the room.
                 Err(failure) if closes => self.removed(user, &wanted).ok_or(failure)?.shard,
                 Err(failure) if !leaves => return Err(failure),
-                Err(failure) => self.locate(&wanted).ok_or(failure)?.1,
+                Err(failure) => self.shard_for_outsider(&wanted).ok_or(failure)?,
             },
         };
         self.admit_roster(shard, event, actor).await?;
@@ -224,7 +224,7 @@ impl<E: Env> Service<E> {
         if closes {
             self.forget_room(RoomId::from_bytes(&document.room_id)?, shard).await?;
         }
-        let room = self.readable_here(user, &wanted).map(|access| self.describe(&access));
+        let room = self.permit_here(user, &wanted, Action::Read).map(|permit| self.describe(&permit));
         Ok(AppendRosterResponse { sequence, room })
     }
 

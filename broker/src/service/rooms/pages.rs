@@ -9,8 +9,8 @@ use unibus_proto::v1::start_from::From;
 use unibus_proto::v1::{Delivery, FetchRangeResponse, PageExtent, PageRequest, Position, StartFrom};
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
 use super::messages::decode;
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Entries and bytes after which a scan ends, so that a call answers soon even if it meets a large file.
@@ -108,42 +108,42 @@ impl<E: Env> Service<E> {
         request: &PageRequest,
     ) -> Outcome<FetchRangeResponse> {
         let (user, _) = caller.user()?;
-        let mut access = self.readable_now(caller, wanted).await?;
+        let mut permit = self.permit_now(caller, wanted, Action::Read).await?;
         let from = match &request.start {
-            Some(Start::Position(position)) => From::Sequence(self.checked_sequence(&access, position)?),
+            Some(Start::Position(position)) => From::Sequence(self.checked_sequence(&permit, position)?),
             Some(Start::From(StartFrom { from: Some(from) })) => *from,
             _ => return Err(Failure::invalid("page.start: not set, expected `from` or `position`")),
         };
 
-        let by_id = Wanted::Id(access.room);
+        let by_id = Wanted::Id(permit.room);
         for _ in 0..ATTEMPTS_MAX {
-            let mut scan = self.begin_scan(&access, request, from).await?;
-            let scanned = self.run_scan(&access, &mut scan).await;
+            let mut scan = self.begin_scan(&permit, request, from).await?;
+            let scanned = self.run_scan(&permit, &mut scan).await;
             // The entries may lie behind a removal that this node has applied since.
-            access = self.readable_here(user, &by_id).ok_or_else(|| self.gone(user, &by_id))?;
+            permit = self.permit_here(user, &by_id, Action::Read).ok_or_else(|| self.gone(user, &by_id))?;
             match scanned {
                 Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
                 Err(_) if scan.messages == 0 => {}
                 // A page that retention has overtaken ends there, so it never hides a gap.
-                _ => return Ok(self.page_of(&access, scan)),
+                _ => return Ok(self.page_of(&permit, scan)),
             }
         }
         let message =
-            format!("read {}: retention deletes entries faster than this node reads them; retry", access.row.subject);
+            format!("read {}: retention deletes entries faster than this node reads them; retry", permit.row.subject);
         Err(Failure::new(ErrorCode::Overloaded, message))
     }
 
     /// The sequence of a position, if all entries before it are those that the reader knows.
-    fn checked_sequence(&self, access: &Access, position: &Position) -> Outcome<u64> {
-        let subject = &access.row.subject;
-        if position.room_id[..] != access.room.0 {
+    fn checked_sequence(&self, permit: &Permit, position: &Position) -> Outcome<u64> {
+        let subject = &permit.row.subject;
+        if position.room_id[..] != permit.room.0 {
             let message = format!(
                 "room {subject}: the position is of another room, which may have been removed or lost in a restore; to \
                  read this room, start at its earliest message"
             );
             return Err(Failure::new(ErrorCode::RoomClosed, message));
         }
-        let Some(cut) = self.cut_for_reader(access, position.history, 0)?.filter(|cut| *cut < position.sequence) else {
+        let Some(cut) = self.cut_for_reader(permit, position.history, 0)?.filter(|cut| *cut < position.sequence) else {
             return Ok(position.sequence);
         };
         let message = format!(
@@ -153,11 +153,11 @@ impl<E: Env> Service<E> {
         Err(Failure::new(ErrorCode::OutOfRange, message).fact("expected", cut))
     }
 
-    async fn begin_scan<'a>(&self, access: &Access, request: &'a PageRequest, from: From) -> Outcome<Scan<'a>> {
-        let row = &access.row;
+    async fn begin_scan<'a>(&self, permit: &Permit, request: &'a PageRequest, from: From) -> Outcome<Scan<'a>> {
+        let row = &permit.row;
         let start = match from {
             From::Sequence(sequence) if sequence < row.floor && (request.backward || request.skip_deleted) => sequence,
-            from => self.start_position(access, from).await?,
+            from => self.start_position(permit, from).await?,
         };
         Ok(match request.backward {
             true => Scan::new(request, start, row.floor.min(start)),
@@ -165,11 +165,11 @@ impl<E: Env> Service<E> {
         })
     }
 
-    async fn run_scan(&self, access: &Access, scan: &mut Scan<'_>) -> Outcome<()> {
+    async fn run_scan(&self, permit: &Permit, scan: &mut Scan<'_>) -> Outcome<()> {
         while let Some((from, count)) = scan.window() {
-            let stored = self.read_timeline(access.shard, access.room, from, PAGE_BYTES_MAX, count as usize).await?;
+            let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count as usize).await?;
             if stored.is_empty() {
-                let message = format!("read {}: this node does not have entry {from} yet; retry", access.row.subject);
+                let message = format!("read {}: this node does not have entry {from} yet; retry", permit.row.subject);
                 return Err(Failure::new(ErrorCode::Overloaded, message));
             }
             scan.take(decode(&stored)?, count);
@@ -177,14 +177,14 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    fn page_of(&self, access: &Access, scan: Scan<'_>) -> FetchRangeResponse {
+    fn page_of(&self, permit: &Permit, scan: Scan<'_>) -> FetchRangeResponse {
         let Scan { request, start, reached, end, mut deliveries, messages, .. } = scan;
         if request.backward {
             deliveries.reverse();
         }
         self.counters().delivered(deliveries.len());
 
-        let room = self.describe(access);
+        let room = self.describe(permit);
         let floor = room.floor;
         let head = room.head;
         let page = PageExtent {

@@ -8,7 +8,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// A plan has at most two generations of its authority.
@@ -23,32 +23,32 @@ impl<E: Env> Service<E> {
     }
 
     /// The first sequence of a room that may name another entry than in `history`; `None` in the current history.
-    pub(super) fn cut(&self, access: &Access, history: u64) -> Outcome<Option<u64>> {
-        let cut = self.shards().group(access.shard)?.view(|machine| machine.cut(&access.row, history));
+    pub(super) fn cut(&self, permit: &Permit, history: u64) -> Outcome<Option<u64>> {
+        let cut = self.shards().group(permit.shard)?.view(|machine| machine.cut(&permit.row, history));
         Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
     /// Like [`cut`](Self::cut), for a reader that must miss nothing. An unknown history may differ in all that the reader has
     /// read since a restore, which begins at the sequence `restored_from`.
-    pub(super) fn cut_for_reader(&self, access: &Access, history: u64, restored_from: u64) -> Outcome<Option<u64>> {
-        let cut = self.cut(access, history)?;
-        if !self.is_history_unknown(access, history)? {
+    pub(super) fn cut_for_reader(&self, permit: &Permit, history: u64, restored_from: u64) -> Outcome<Option<u64>> {
+        let cut = self.cut(permit, history)?;
+        if !self.is_history_unknown(permit, history)? {
             return Ok(cut);
         }
         // The room's creation, at sequence 0, is the same in every history.
-        Ok(cut.map(|cut| cut.min(restored_from.max(access.row.floor).max(1))))
+        Ok(cut.map(|cut| cut.min(restored_from.max(permit.row.floor).max(1))))
     }
 
-    fn is_history_unknown(&self, access: &Access, history: u64) -> Outcome<bool> {
-        Ok(self.shards().group(access.shard)?.view(|machine| machine.is_history_unknown(history)))
+    fn is_history_unknown(&self, permit: &Permit, history: u64) -> Outcome<bool> {
+        Ok(self.shards().group(permit.shard)?.view(|machine| machine.is_history_unknown(history)))
     }
 
     /// The cut of a room for a client that has read it in an earlier history.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
-        let access = self.readable_now(caller, &Wanted::of(request.room.as_ref())?).await?;
-        let sequence = self.cut(&access, request.history)?;
-        let is_history_unknown = self.is_history_unknown(&access, request.history)?;
-        Ok(FindCutResponse { sequence, history: self.history_of(access.shard)?, is_history_unknown })
+        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
+        let sequence = self.cut(&permit, request.history)?;
+        let is_history_unknown = self.is_history_unknown(&permit, request.history)?;
+        Ok(FindCutResponse { sequence, history: self.history_of(permit.shard)?, is_history_unknown })
     }
 
     /// The current history, and the notices of all restores.
@@ -67,7 +67,7 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         PutRestoreNoticeRequest { notice }: PutRestoreNoticeRequest,
     ) -> Outcome<PutRestoreNoticeResponse> {
-        self.check_admin(caller, "store the notice of a restore").await?;
+        let admin = self.admin_permit(caller, "store the notice of a restore").await?;
         let signatures = notice.as_ref().map_or(&[][..], |notice| &notice.signatures);
         let is_too_long = signatures.iter().any(|signature| signature.len() > SIGNATURE_BYTES_MAX);
         if !(1..=SIGNATURES_MAX).contains(&signatures.len()) || is_too_long {
@@ -81,7 +81,7 @@ impl<E: Env> Service<E> {
         if self.list_restores().await?.history == 0 {
             return Err(Failure::invalid("restore notice: the cluster has recorded no restore, so it needs no notice"));
         }
-        let put = RestoreNoticePut { notice, actor: caller.actor(), origin: self.origin(caller) };
+        let put = RestoreNoticePut { notice, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose(GroupId::META, Command::RestoreNoticePut(put)).await?;
         Ok(PutRestoreNoticeResponse {})
     }

@@ -17,7 +17,7 @@ use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{GetQuotasResponse, PublishOutcome, Quotas, Reject, SetQuotaRequest, SetQuotaResponse};
 use unibus_raft_store::env::Env;
 
-use super::access::Access;
+use crate::service::permit::Permit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::shard::batcher::Published;
 use crate::spans::Spans;
@@ -44,11 +44,11 @@ impl<E: Env> Service<E> {
     /// Sets or removes one quota.
     pub async fn change_quota(&self, caller: &Caller, request: SetQuotaRequest) -> Outcome<SetQuotaResponse> {
         const STEP: &str = "change a quota";
-        self.check_admin(caller, STEP).await?;
+        let admin = self.admin_permit(caller, STEP).await?;
         let SetQuotaRequest { request_id, change } = request;
         check::request_id(&request_id)?;
         self.enable_level(STEP, QUOTAS_LEVEL).await?;
-        let set = QuotaSet { request_id, change, actor: caller.actor(), origin: self.origin(caller) };
+        let set = QuotaSet { request_id, change, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::QuotaSet(set)).await?;
         Ok(SetQuotaResponse {})
     }
@@ -69,11 +69,11 @@ impl<E: Env> Service<E> {
     pub(super) fn publish_within(
         &self,
         limit: u64,
-        access: Access,
+        permit: Permit,
         mut group: PublishGroup,
         spans: &Spans,
     ) -> Outcome<impl Future<Output = Outcome<Published>> + Send + 'static + use<E>> {
-        let Access { shard, row, .. } = access;
+        let Permit { shard, row, .. } = permit;
         let replica = self.shards().group(shard)?;
         let mut taken = count_fitting(&group, &[], row.size_bytes, limit);
         if taken < group.messages.len() {

@@ -17,8 +17,8 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::{GroupMachine, mutants};
 
-use super::access::{Access, Wanted};
 use super::keyrings::optional_id;
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 /// Longest wait of a watch. A node that is cut off meanwhile hides a change for no longer than this.
@@ -49,8 +49,9 @@ impl<E: Env> Service<E> {
         self.within_quota(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         if request.id.is_some() {
-            let access = self.publishable(caller, RoomId::from_bytes(&request.room_id)?).await?;
-            self.admit_ids(&access, BATCH_IDS_LEVEL).await?;
+            let permit =
+                self.permit(caller, &Wanted::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
+            self.admit_ids(&permit, BATCH_IDS_LEVEL).await?;
         }
 
         let agreed_ms = if request.kind() == StateKind::Schedule { self.now_ms() } else { 0 };
@@ -81,7 +82,7 @@ impl<E: Env> Service<E> {
 
     /// The shard of a room that the caller may publish to, once it takes writes of state.
     async fn writable_shard(&self, caller: &Caller, room: &[u8]) -> Outcome<GroupId> {
-        let shard = self.publishable(caller, RoomId::from_bytes(room)?).await?.shard;
+        let shard = self.permit(caller, &Wanted::Id(RoomId::from_bytes(room)?), Action::Publish).await?.shard;
         self.enable_state(shard).await?;
         Ok(shard)
     }
@@ -90,17 +91,17 @@ impl<E: Env> Service<E> {
     pub async fn get_state(&self, caller: &Caller, request: GetStateRequest) -> Outcome<GetStateResponse> {
         let kind = check_kind(request.kind())?;
         kind.check_name(&request.name).map_err(Failure::invalid)?;
-        let access = self.current_room(caller, &request.room_id).await?;
-        self.enable_state(access.shard).await?;
-        let read = || self.read_state(caller, &access, |machine| machine.state_entry(access.room, kind, &request.name));
+        let permit = self.current_room(caller, &request.room_id).await?;
+        self.enable_state(permit.shard).await?;
+        let read = || self.read_state(caller, &permit, |machine| machine.state_entry(permit.room, kind, &request.name));
 
         // Only the log decides that an entry has expired, so that all nodes agree on it.
         let answer = read()?;
         let due_ms = answer.entry.as_ref().map_or(0, |entry| entry.due_ms);
-        if kind == StateKind::Schedule || due_ms == 0 || due_ms > self.shards().log_time_now(access.shard) {
+        if kind == StateKind::Schedule || due_ms == 0 || due_ms > self.shards().log_time_now(permit.shard) {
             return Ok(answer);
         }
-        self.shards().tick_state(access.shard).await?;
+        self.shards().tick_state(permit.shard).await?;
         read()
     }
 
@@ -108,13 +109,13 @@ impl<E: Env> Service<E> {
     pub async fn list_state(&self, caller: &Caller, request: ListStateRequest) -> Outcome<ListStateResponse> {
         let kind = check_kind(request.kind())?;
         check_prefix(&request.prefix)?;
-        let access = self.current_room(caller, &request.room_id).await?;
-        let deadlines = self.shards().group(access.shard)?.view(|machine| machine.state_deadlines());
-        if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(access.shard)) {
-            self.shards().tick_state(access.shard).await?;
+        let permit = self.current_room(caller, &request.room_id).await?;
+        let deadlines = self.shards().group(permit.shard)?.view(|machine| machine.state_deadlines());
+        if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(permit.shard)) {
+            self.shards().tick_state(permit.shard).await?;
         }
-        self.read_state(caller, &access, |machine| {
-            machine.state_page(access.room, kind, &request.prefix, &request.after)
+        self.read_state(caller, &permit, |machine| {
+            machine.state_page(permit.room, kind, &request.prefix, &request.after)
         })
     }
 
@@ -125,9 +126,9 @@ impl<E: Env> Service<E> {
         let room = RoomId::from_bytes(&request.room_id)?;
         // These bytes keep the call's receive buffer of 8 KiB alive.
         drop(request.room_id);
-        let access = self.readable(caller, &Wanted::Id(room)).await?;
+        let permit = self.permit(caller, &Wanted::Id(room), Action::Read).await?;
         let read = |after| {
-            self.read_state(caller, &access, |machine| machine.state_changes(access.room, kind, &request.prefix, after))
+            self.read_state(caller, &permit, |machine| machine.state_changes(permit.room, kind, &request.prefix, after))
         };
 
         // Applied changes need no barrier. Their absence does, and so does a position that this replica has not reached.
@@ -135,17 +136,17 @@ impl<E: Env> Service<E> {
         if !found.changes.is_empty() {
             return Ok(found);
         }
-        self.shards().barrier(access.shard).await?;
+        self.shards().barrier(permit.shard).await?;
         let after = if found.is_reset { request.after } else { found.position };
-        let mut watcher = self.inner.registry.watchers().add(access.room, kind, &request.prefix, after);
-        let added_at = self.shards().group(access.shard)?.view(|machine| machine.state_position());
+        let mut watcher = self.inner.registry.watchers().add(permit.room, kind, &request.prefix, after);
+        let added_at = self.shards().group(permit.shard)?.view(|machine| machine.state_position());
         let found = read(after)?;
         // A full page of other changes ends before the position at which the watcher was added.
         if found.is_reset || !found.changes.is_empty() || found.position < added_at || request.wait_ms == 0 {
             return Ok(found);
         }
 
-        let _waiter = self.shards().group(access.shard)?.await_commits();
+        let _waiter = self.shards().group(permit.shard)?.await_commits();
         let woken = async {
             tokio::select! {
                 biased;
@@ -159,21 +160,21 @@ impl<E: Env> Service<E> {
     }
 
     /// A room that the caller may read, once this node has applied everything that its shard has committed.
-    async fn current_room(&self, caller: &Caller, room: &[u8]) -> Outcome<Access> {
-        let access = self.readable(caller, &Wanted::Id(RoomId::from_bytes(room)?)).await?;
+    async fn current_room(&self, caller: &Caller, room: &[u8]) -> Outcome<Permit> {
+        let permit = self.permit(caller, &Wanted::Id(RoomId::from_bytes(room)?), Action::Read).await?;
         if !mutants::is("state-barrier-skipped") {
-            self.shards().barrier(access.shard).await?;
+            self.shards().barrier(permit.shard).await?;
         }
-        Ok(access)
+        Ok(permit)
     }
 
     /// Reads the state of a room, if the caller may read it at the same place in the log.
-    fn read_state<T>(&self, caller: &Caller, access: &Access, read: impl FnOnce(&GroupMachine) -> T) -> Outcome<T> {
+    fn read_state<T>(&self, caller: &Caller, permit: &Permit, read: impl FnOnce(&GroupMachine) -> T) -> Outcome<T> {
         let (user, _) = caller.user()?;
-        let found = self.shards().group(access.shard)?.view(|machine| {
-            machine.room_access(access.room, user).filter(|(_, may)| may.subscribe).map(|_| read(machine))
+        let found = self.shards().group(permit.shard)?.view(|machine| {
+            machine.room_access(permit.room, user).filter(|(_, may)| may.subscribe).map(|_| read(machine))
         });
-        found.ok_or_else(|| self.lost(user, access.shard, access.room, &Wanted::Id(access.room)))
+        found.ok_or_else(|| self.lost(user, permit.shard, permit.room, &Wanted::Id(permit.room)))
     }
 
     /// Lists the keyrings of a room's state that some reader lacks, as far as this node knows the members' devices.
@@ -184,7 +185,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<FindMissingWrapsResponse> {
         let own = self.readers_of(caller)?;
         let mut after = optional_id("after", &request.after)?;
-        let Access { room, shard, row, .. } = self.current_room(caller, &request.room_id).await?;
+        let Permit { room, shard, row, .. } = self.current_room(caller, &request.room_id).await?;
         let replica = self.shards().group(shard)?;
         let mut keyrings = Vec::new();
         let mut audience = None;

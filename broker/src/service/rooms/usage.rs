@@ -4,7 +4,7 @@
 use prost::Message;
 use unibus_machine::QUOTAS_LEVEL;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, Handle, RoomId};
+use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RoomPurge, RoomReclaim, proposal::Command};
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -14,8 +14,8 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::access::{Access, Wanted};
 use super::{LOOK, REMOVALS_LEVEL};
+use crate::service::permit::{Action, AdminPermit, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 /// Number of members after which a page ends, because all of them are read to find the admins.
@@ -28,8 +28,8 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: ListRoomUsageRequest,
     ) -> Outcome<ListRoomUsageResponse> {
-        self.check_admin(caller, "list all rooms").await?;
-        let (user, _) = caller.user()?;
+        let admin = self.admin_permit(caller, "list all rooms").await?;
+        caller.user()?;
         let size = check::page_size("page_size", request.page_size)?;
         let filter: SubjectFilter = if request.filter.is_empty() { ">" } else { &request.filter }.parse()?;
         let after: Option<Subject> = check::page_token(&request.page_token)?;
@@ -43,7 +43,7 @@ impl<E: Env> Service<E> {
         let mut bytes = 0;
         let mut members = 0;
         for (subject, room) in &page {
-            if let Some(usage) = filter.matches(subject).then(|| self.usage(user, *room)).flatten() {
+            if let Some(usage) = filter.matches(subject).then(|| self.usage(admin, *room)).flatten() {
                 if answer.rooms.len() == size || bytes >= PAGE_BYTES_MAX || members >= PAGE_MEMBERS_MAX {
                     return Ok(answer);
                 }
@@ -59,71 +59,58 @@ impl<E: Env> Service<E> {
         Ok(answer)
     }
 
-    fn usage(&self, user: &Handle, room: RoomId) -> Option<RoomUsage> {
+    fn usage(&self, admin: AdminPermit<'_>, room: RoomId) -> Option<RoomUsage> {
         let creator = self.shards().meta().view(|machine| machine.directory(room))?.creator;
-        let access = self.any_room(user, &Wanted::Id(room))?;
-        let members = self.shards().group(access.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
+        let permit = self.operator_permit(admin, &Wanted::Id(room))?;
+        let members = self.shards().group(permit.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
         let admins = members.iter().filter(|(_, member)| member.role() == RoomRole::Admin);
         let admins = admins.map(|(admin, _)| admin.to_string()).collect();
-        Some(RoomUsage { room: Some(self.describe(&access)), admins, creator })
+        Some(RoomUsage { room: Some(self.describe(&permit)), admins, creator })
     }
 
-    /// A room of the local replica, even if the user has no right in it.
-    fn any_room(&self, user: &Handle, wanted: &Wanted) -> Option<Access> {
-        let (room, shard) = self.locate(wanted)?;
-        let (row, may) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
-        Some(Access { room, shard, row, may })
-    }
-
-    /// Overrides the refusal of a linearizable lookup for lack of rights, if the caller is an admin of the cluster.
-    pub(super) async fn as_operator(&self, caller: &Caller, wanted: &Wanted, refusal: Failure) -> Outcome<Access> {
-        let lacks_right = matches!(refusal.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden);
-        if !lacks_right || self.check_admin(caller, "purge any room").await.is_err() {
-            return Err(refusal);
-        }
-        self.any_room(caller.user()?.0, wanted).ok_or(refusal)
+    /// Overrides the refusal of a linearizable permit for lack of rights, if the caller is an admin of the cluster.
+    pub(super) async fn or_as_operator<'a>(
+        &self,
+        caller: &'a Caller,
+        wanted: &Wanted,
+        own: Outcome<Permit>,
+    ) -> Outcome<(Permit, Option<AdminPermit<'a>>)> {
+        let refusal = match own {
+            Err(refusal) if matches!(refusal.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => refusal,
+            own => return Ok((own?, None)),
+        };
+        let Ok(admin) = self.admin_permit(caller, "purge any room").await else { return Err(refusal) };
+        Ok((self.operator_permit(admin, wanted).ok_or(refusal)?, Some(admin)))
     }
 
     /// Deletes the oldest entries of a room.
     pub async fn purge_room(&self, caller: &Caller, request: PurgeRoomRequest) -> Outcome<PurgeRoomResponse> {
         let (user, _) = caller.user()?;
         let wanted = Wanted::of(request.room.as_ref())?;
-        let managed = self.visible_now(caller, &wanted).await.and_then(|access| self.check_purger(user, access));
-        let is_manager = managed.is_ok();
-        let access = match managed {
-            Ok(access) => access,
-            Err(refusal) => self.as_operator(caller, &wanted, refusal).await?,
-        };
+        let own = self.permit_now(caller, &wanted, Action::Purge).await;
+        let (permit, operator) = self.or_as_operator(caller, &wanted, own).await?;
         let before_sequence = match request.before {
             Some(Before::Sequence(sequence)) => sequence,
-            Some(Before::TimeMs(time_ms)) => self.first_at(&access, time_ms).await?,
+            Some(Before::TimeMs(time_ms)) => self.first_at(&permit, time_ms).await?,
             None => return Err(Failure::invalid("before: not set, expected a sequence or a time")),
         };
 
-        let room_id = access.room.to_bytes();
-        let command = if is_manager {
-            self.needs_level("purging rooms", REMOVALS_LEVEL).await?;
-            Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
-        } else {
+        let room_id = permit.room.to_bytes();
+        let command = if let Some(admin) = operator {
             self.enable_level("purging the rooms of other users", QUOTAS_LEVEL).await?;
-            let before_sequence = before_sequence.min(access.row.next_sequence);
-            let reclaim = RoomReclaim { room_id, before_sequence, actor: caller.actor(), origin: self.origin(caller) };
+            let before_sequence = before_sequence.min(permit.row.next_sequence);
+            let reclaim = RoomReclaim { room_id, before_sequence, actor: admin.actor(), origin: self.origin(admin) };
             self.shards().propose(GroupId::META, Command::RoomReclaim(reclaim.clone())).await?;
             Command::RoomReclaim(reclaim)
+        } else {
+            self.needs_level("purging rooms", REMOVALS_LEVEL).await?;
+            Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
         };
-        self.shards().propose_and_see(access.shard, command).await?;
-        let after = self.any_room(user, &Wanted::Id(access.room)).filter(|after| !is_manager || after.may.any());
+        self.shards().propose_and_see(permit.shard, command).await?;
+        let after = match operator {
+            Some(admin) => self.operator_permit(admin, &Wanted::Id(permit.room)),
+            None => self.permit_here(user, &Wanted::Id(permit.room), Action::Find),
+        };
         Ok(PurgeRoomResponse { room: after.map(|after| self.describe(&after)) })
-    }
-
-    fn check_purger(&self, user: &Handle, access: Access) -> Outcome<Access> {
-        if !access.may.manage {
-            let subject = access.row.subject;
-            return Err(Failure::forbidden(format!(
-                "purge {subject}: {user} is not an admin of the room; ask one of its admins"
-            )));
-        }
-        self.check_member_key(user, &access)?;
-        Ok(access)
     }
 }

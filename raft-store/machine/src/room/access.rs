@@ -227,7 +227,7 @@ pub(crate) fn check_key<R: Rows>(rows: &R, room: &RoomRow, access: &RoomAccess, 
 }
 
 /// The refusal of a user whose key is not the one in the room's roster.
-pub(crate) fn other_key(room: &RoomRow, user: &str) -> Reject {
+pub fn other_key(room: &RoomRow, user: &str) -> Reject {
     let message = format!(
         "the roster of room {} has another key for {user}; ask an admin of the room to remove {user} and add {user} again",
         room.subject

@@ -1,6 +1,7 @@
 //! Rooms in their shard. Signed events create and change them, and each event takes a sequence.
 
 pub(crate) mod access;
+pub(crate) mod action;
 pub(crate) mod closing;
 pub(crate) mod epoch;
 pub(crate) mod invitation;

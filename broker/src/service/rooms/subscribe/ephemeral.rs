@@ -13,18 +13,18 @@ use super::stream::element;
 use super::{Mode, Subscription};
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
-use crate::service::rooms::access::Access;
+use crate::service::permit::Permit;
 use crate::service::{Failure, Outcome};
 
 impl<E: Env> Subscription<E> {
     /// Refuses to read what an ephemeral room does not store. `is_resumed` means that it goes on from a live
     /// position.
-    pub(super) fn check_live(&self, access: &Access, is_resumed: bool) -> Outcome<()> {
+    pub(super) fn check_live(&self, permit: &Permit, is_resumed: bool) -> Outcome<()> {
         let is_live = !self.until_end && (is_resumed || matches!(self.start, From::Latest(_)));
-        if is_live || self.single != Some(access.room) || !is_ephemeral(&access.row) {
+        if is_live || self.single != Some(permit.room) || !is_ephemeral(&permit.row) {
             return Ok(());
         }
-        let subject = &access.row.subject;
+        let subject = &permit.row.subject;
         if self.until_end {
             return Err(Failure::invalid(format!(
                 "cannot subscribe until the end of room {subject}: the room is ephemeral and stores no messages, so \
@@ -39,13 +39,13 @@ impl<E: Env> Subscription<E> {
     }
 
     /// Starts listening to a room, if it is ephemeral.
-    pub(super) async fn listen(&self, access: &Access) -> Outcome<Option<Listening<E>>> {
-        if self.until_end || !is_ephemeral(&access.row) {
+    pub(super) async fn listen(&self, permit: &Permit) -> Outcome<Option<Listening<E>>> {
+        if self.until_end || !is_ephemeral(&permit.row) {
             return Ok(None);
         }
         let ephemeral = &self.service.inner.ephemeral;
-        ephemeral.obtain(access.shard, &self.user).await?;
-        ephemeral.listen((access.shard, access.room), &self.user, &self.mailbox).map(Some)
+        ephemeral.obtain(permit.shard, &self.user).await?;
+        ephemeral.listen((permit.shard, permit.room), &self.user, &self.mailbox).map(Some)
     }
 
     /// Delivers messages, if the user may still read them according to this node's leases.
@@ -94,8 +94,8 @@ impl<E: Env> Subscription<E> {
 
     /// Listens again to a room that the user has rejoined.
     pub(super) async fn listen_again(&mut self, room: RoomId) -> Outcome<()> {
-        let Some(access) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
-        let listening = self.listen(&access).await?;
+        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
+        let listening = self.listen(&permit).await?;
         if let Some(followed) = self.rooms.get_mut(&room) {
             followed.listening = listening;
         }

@@ -21,9 +21,9 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, InstantOf, now};
 
-use super::access::{Access, Wanted};
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Item, Mailbox, Registration};
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Most rooms of one subscription: its state per room must stay bounded.
@@ -183,14 +183,14 @@ impl<E: Env> Subscription<E> {
         if let Some(room) = removed {
             return Err(self.service.gone(&self.user, &Wanted::Id(*room)));
         }
-        let mut access = self.service.readable(&self.caller, &wanted).await?;
+        let mut permit = self.service.permit(&self.caller, &wanted, Action::Read).await?;
         // A client that gives a position may go on while there is no leader to ask for the newest entry.
-        if self.until_end || self.needs_newest() && !resume.contains_key(&access.room) {
-            access = self.service.readable_now(&self.caller, &wanted).await?;
+        if self.until_end || self.needs_newest() && !resume.contains_key(&permit.room) {
+            permit = self.service.permit_now(&self.caller, &wanted, Action::Read).await?;
         }
-        self.single = Some(access.room);
+        self.single = Some(permit.room);
         self.remember_log_times();
-        self.open_room(access, resume).await
+        self.open_room(permit, resume).await
     }
 
     /// Returns true if the answer depends on what is committed right now.
@@ -205,18 +205,18 @@ impl<E: Env> Subscription<E> {
     }
 
     async fn open_all(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
-        for access in self.matching()? {
-            self.open_room(access, resume).await?;
+        for permit in self.matching()? {
+            self.open_room(permit, resume).await?;
         }
         Ok(())
     }
 
     /// The rooms that match the filter and that the user may read, according to the local replicas.
-    fn matching(&self) -> Outcome<Vec<Access>> {
+    fn matching(&self) -> Outcome<Vec<Permit>> {
         let mut found = Vec::new();
         for (subject, room) in self.service.subjects_below(&self.filter) {
             if self.filter.matches(&subject) {
-                found.extend(self.service.readable_here(&self.user, &Wanted::Id(room)));
+                found.extend(self.service.permit_here(&self.user, &Wanted::Id(room), Action::Read));
             }
             if found.len() > ROOMS_MAX {
                 return Err(self.too_many_rooms());
@@ -232,16 +232,16 @@ impl<E: Env> Subscription<E> {
     }
 
     /// Follows a room that existed when the subscription began.
-    async fn open_room(&mut self, access: Access, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
-        let resumed = resume.get(&access.room);
-        self.check_live(&access, resumed.is_some())?;
+    async fn open_room(&mut self, permit: Permit, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+        let resumed = resume.get(&permit.room);
+        self.check_live(&permit, resumed.is_some())?;
         let next = match resumed {
-            Some(&next) => self.check_resumed(&access, next).await?,
-            None => self.service.start_position(&access, self.start).await?,
+            Some(&next) => self.check_resumed(&permit, next).await?,
+            None => self.service.start_position(&permit, self.start).await?,
         };
-        let target = target(next, access.row.next_sequence, self.entries_max);
+        let target = target(next, permit.row.next_sequence, self.entries_max);
         let may_move = resumed.is_none() && self.takes_what_is_kept();
-        self.follow(access, next, may_move, target).await
+        self.follow(permit, next, may_move, target).await
     }
 
     /// Returns true if rooms start at the oldest kept entry, rather than at a given position.
@@ -251,22 +251,22 @@ impl<E: Env> Subscription<E> {
 
     /// Checks a position to resume from. One above the local head is checked again after a barrier: this node may be
     /// behind.
-    async fn check_resumed(&self, access: &Access, next: u64) -> Outcome<u64> {
-        if next > access.row.next_sequence {
-            let now = self.service.readable_now(&self.caller, &Wanted::Id(access.room)).await?;
+    async fn check_resumed(&self, permit: &Permit, next: u64) -> Outcome<u64> {
+        if next > permit.row.next_sequence {
+            let now = self.service.permit_now(&self.caller, &Wanted::Id(permit.room), Action::Read).await?;
             super::messages::check_position(&now.row, next)?;
         } else {
-            super::messages::check_position(&access.row, next)?;
+            super::messages::check_position(&permit.row, next)?;
         }
         Ok(next)
     }
 
-    async fn follow(&mut self, access: Access, next: u64, may_move: bool, target: Option<u64>) -> Outcome<()> {
+    async fn follow(&mut self, permit: Permit, next: u64, may_move: bool, target: Option<u64>) -> Outcome<()> {
         if self.rooms.len() >= ROOMS_MAX {
             return Err(self.too_many_rooms());
         }
-        let listening = self.listen(&access).await?;
-        let Access { room, shard, row, .. } = access;
+        let listening = self.listen(&permit).await?;
+        let Permit { room, shard, row, .. } = permit;
         self.registration.follow(room);
         self.targets += usize::from(target.is_some());
         let subject = row.subject.into();
@@ -282,29 +282,18 @@ impl<E: Env> Subscription<E> {
         if self.single.is_some_and(|single| single != room) || self.rooms.contains_key(&room) {
             return Ok(());
         }
-        let Some(access) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
-        if !access.row.subject.parse().is_ok_and(|subject| self.filter.matches(&subject)) {
+        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
+        if !permit.row.subject.parse().is_ok_and(|subject| self.filter.matches(&subject)) {
             return Ok(());
         }
-        let is_new = access.row.created_ms > self.opened_ms.get(&access.shard).copied().unwrap_or(0);
+        let is_new = permit.row.created_ms > self.opened_ms.get(&permit.shard).copied().unwrap_or(0);
         let may_move = is_new || self.takes_what_is_kept();
         let next = match self.start {
-            _ if is_new => access.row.floor,
+            _ if is_new => permit.row.floor,
             // Entries stored after the subscription began, from the user's addition on.
-            From::Latest(_) => access.since().max(access.row.floor),
-            start => self.service.start_position(&access, start).await.unwrap_or(access.since()),
+            From::Latest(_) => permit.since().max(permit.row.floor),
+            start => self.service.start_position(&permit, start).await.unwrap_or(permit.since()),
         };
-        self.follow(access, next, may_move, None).await
-    }
-}
-
-impl<E: Env> Service<E> {
-    /// Finds a room that its shard may have created before this node's directory contains it.
-    fn find_in_shards(&self, user: &Handle, room: RoomId) -> Option<Access> {
-        if let Some(access) = self.readable_here(user, &Wanted::Id(room)) {
-            return Some(access);
-        }
-        let shards = self.shards().ids().filter(|group| !group.is_meta());
-        shards.filter_map(|shard| self.access_in(shard, room, user)).find(|access| access.may.subscribe)
+        self.follow(permit, next, may_move, None).await
     }
 }

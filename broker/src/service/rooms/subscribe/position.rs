@@ -8,7 +8,7 @@ use unibus_proto::v1::{Restore, RoomPosition, SubscribeRequest, start_from::From
 use unibus_raft_store::env::Env;
 
 use super::ROOMS_MAX;
-use crate::service::rooms::access::{Access, Wanted};
+use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::rooms::messages::check_position;
 use crate::service::{Failure, Outcome, Service};
 
@@ -61,12 +61,12 @@ impl<E: Env> Service<E> {
         }
         let lost_from = self.read_in_lost_histories(request)?;
         for (room, next) in std::mem::take(resume) {
-            let Some(access) = self.readable_here(user, &Wanted::Id(room)) else {
+            let Some(permit) = self.permit_here(user, &Wanted::Id(room), Action::Read) else {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
             let restored_from = lost_from.get(&room).copied().unwrap_or(next);
-            let cut = self.cut_for_reader(&access, read_in, restored_from)?.filter(|cut| *cut < next);
+            let cut = self.cut_for_reader(&permit, read_in, restored_from)?.filter(|cut| *cut < next);
             restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
             resume.insert(room, cut.unwrap_or(next));
         }
@@ -74,21 +74,21 @@ impl<E: Env> Service<E> {
     }
 
     /// The first sequence to deliver from a room without a position of its own.
-    pub(in crate::service) async fn start_position(&self, access: &Access, start: From) -> Outcome<u64> {
+    pub(in crate::service) async fn start_position(&self, permit: &Permit, start: From) -> Outcome<u64> {
         match start {
-            From::Latest(_) => Ok(access.row.next_sequence),
-            From::Earliest(_) => Ok(access.row.floor),
-            From::Sequence(sequence) => check_position(&access.row, sequence).map(|()| sequence),
-            From::TimeMs(time_ms) => self.first_at(access, time_ms).await,
+            From::Latest(_) => Ok(permit.row.next_sequence),
+            From::Earliest(_) => Ok(permit.row.floor),
+            From::Sequence(sequence) => check_position(&permit.row, sequence).map(|()| sequence),
+            From::TimeMs(time_ms) => self.first_at(permit, time_ms).await,
         }
     }
 
     /// The first entry stored at or after a log time: log time never decreases along a timeline.
-    pub(in crate::service) async fn first_at(&self, access: &Access, time_ms: u64) -> Outcome<u64> {
-        let (mut low, mut high) = (access.row.floor, access.row.next_sequence);
+    pub(in crate::service) async fn first_at(&self, permit: &Permit, time_ms: u64) -> Outcome<u64> {
+        let (mut low, mut high) = (permit.row.floor, permit.row.next_sequence);
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.read_timeline(access.shard, access.room, middle, 1, 1).await {
+            match self.read_timeline(permit.shard, permit.room, middle, 1, 1).await {
                 Ok(found) if found.first().is_some_and(|entry| entry.at_ms < time_ms) => low = middle + 1,
                 Ok(_) => high = middle,
                 // Retention removed the entry meanwhile: it is too old for any subscriber.

@@ -12,7 +12,7 @@ use unibus_raft_store::mutants;
 
 use super::{Mode, Subscription};
 use crate::delivery::fanout::{CHUNK_BYTES, Entries, Item, Joiner};
-use crate::service::rooms::access::Wanted;
+use crate::service::permit::Wanted;
 use crate::service::{Failure, Outcome};
 
 /// Interval at which the rights and rooms of a subscription are checked.
@@ -217,8 +217,8 @@ impl<E: Env> Subscription<E> {
         self.service.reauthenticate_stream(&self.caller).await?;
         // The entries may lie behind a removal. The rows are at least as new as the segments, except while a snapshot
         // is being installed: then the piece is read again.
-        let Some(access) = self.service.find_in_shards(&self.user, room) else { return self.left(room) };
-        let is_certain = entries.last().is_none_or(|last| last.sequence.0 < access.row.next_sequence);
+        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return self.left(room) };
+        let is_certain = entries.last().is_none_or(|last| last.sequence.0 < permit.row.next_sequence);
         if !is_certain || (entries.is_empty() && next < self.wanted(room)) {
             sleep::<E>(READ_AGAIN).await;
             self.behind.push_back(room);
@@ -236,15 +236,15 @@ impl<E: Env> Subscription<E> {
     /// Handles a room whose next entry was removed by retention. A subscriber that asked for the earliest entry and
     /// got none yet starts at the new earliest one; for any other it would be a gap, and the subscription ends.
     fn below_floor(&mut self, room: RoomId, failure: Failure) -> Outcome<()> {
-        let Some(access) = self.service.find_in_shards(&self.user, room) else { return self.left(room) };
+        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return self.left(room) };
         let Some(followed) = self.rooms.get_mut(&room) else { return Ok(()) };
-        match access.row.floor {
+        match permit.row.floor {
             floor if followed.may_move && floor > followed.next => {
                 followed.next = floor;
                 // The end moves with the start. Otherwise a room that was never empty could appear so.
                 if followed.target.is_some() {
-                    followed.target = super::target(floor, access.row.next_sequence, self.entries_max);
-                    followed.wanted = followed.wanted.max(access.row.next_sequence);
+                    followed.target = super::target(floor, permit.row.next_sequence, self.entries_max);
+                    followed.wanted = followed.wanted.max(permit.row.next_sequence);
                     self.targets -= usize::from(followed.target.is_none());
                 }
                 self.behind.push_back(room);
@@ -331,7 +331,7 @@ impl<E: Env> Subscription<E> {
             let (mode, next) = (followed.mode, followed.next);
             match self.service.find_in_shards(&self.user, room) {
                 None if mode != Mode::Left => self.left(room)?,
-                Some(access) if mode == Mode::Live && access.row.next_sequence > next => self.fall_behind(room),
+                Some(permit) if mode == Mode::Live && permit.row.next_sequence > next => self.fall_behind(room),
                 _ => {}
             }
         }
@@ -343,8 +343,8 @@ impl<E: Env> Subscription<E> {
         self.service.reauthenticate_stream(&self.caller).await?;
         self.audit()?;
         if self.single.is_none() {
-            for access in self.matching()? {
-                self.joined(access.room).await?;
+            for permit in self.matching()? {
+                self.joined(permit.room).await?;
             }
         }
         Ok(())

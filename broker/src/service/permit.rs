@@ -1,0 +1,335 @@
+//! Permits: a handler finds a room only through a [`Permit`], and builds an audited command only with an
+//! [`AdminPermit`]. No other module can make either.
+//!
+//! Without any right in it, a room is not found, whether it exists or not. A refusal by the local replica is checked
+//! again after a read barrier.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures::future::maybe_done;
+use unibus_machine::{AccessTarget, RoomAccess, decide, other_key, takes_guests, uses_keyrings};
+pub(super) use unibus_machine::{Action, Refusal};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{GroupId, Handle, RoomId};
+use unibus_proto::principal::Principal;
+use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow};
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{CheckAccessResponse, Right, Room, RoomRef, UserRole, UserStatus, room_ref};
+use unibus_raft_store::env::Env;
+
+use crate::service::{Caller, Failure, Outcome, Service};
+
+/// A room in which the caller may take the action that the handler asked for.
+#[derive(Clone, Debug)]
+pub(super) struct Permit {
+    pub(super) room: RoomId,
+    pub(super) shard: GroupId,
+    pub(super) row: RoomRow,
+    may: RoomAccess,
+}
+
+impl Permit {
+    /// The caller's membership.
+    pub(super) fn member(&self) -> Option<&MemberRow> {
+        self.may.member.as_ref()
+    }
+
+    /// The sequence from which the caller is a member; 0 for others.
+    pub(super) fn since(&self) -> u64 {
+        self.member().map_or(0, |member| member.since_sequence)
+    }
+
+    /// True if the caller may publish a message that is signed under the user key with this fingerprint.
+    pub(super) fn accepts_signer(&self, key: &[u8; 32]) -> bool {
+        self.may.decide(Action::Publish, &self.row, key).is_ok()
+    }
+}
+
+/// A caller who is an admin of the cluster, or came through the local socket.
+#[derive(Clone, Copy)]
+pub(super) struct AdminPermit<'a>(&'a Caller);
+
+impl AdminPermit<'_> {
+    /// The admin's name for the audit log.
+    pub(super) fn actor(self) -> String {
+        self.0.actor()
+    }
+}
+
+/// A checked [`RoomRef`].
+#[derive(Clone, Debug)]
+pub(super) enum Wanted {
+    Id(RoomId),
+    Subject(Subject),
+}
+
+impl Wanted {
+    pub(super) fn of(reference: Option<&RoomRef>) -> Outcome<Self> {
+        match reference.and_then(|reference| reference.room.as_ref()) {
+            Some(room_ref::Room::RoomId(id)) => Ok(Self::Id(RoomId::from_bytes(id)?)),
+            Some(room_ref::Room::Subject(subject)) => Ok(Self::Subject(subject.parse()?)),
+            None => Err(Failure::invalid("room: not set, expected a room id or a subject")),
+        }
+    }
+
+    /// The id that determines the shard asked for an absent room.
+    fn stand_in(&self) -> RoomId {
+        match self {
+            Self::Id(id) => *id,
+            Self::Subject(subject) => {
+                let mut id = [0; 16];
+                id.copy_from_slice(&sha256(subject.as_str().as_bytes())[..16]);
+                RoomId(id)
+            }
+        }
+    }
+
+    /// The same answer for an absent room and for one that the caller may not read.
+    pub(super) fn not_found(&self) -> Failure {
+        let name = match self {
+            Self::Id(id) => id.to_string(),
+            Self::Subject(subject) => subject.to_string(),
+        };
+        let message = format!("room {name}: not found, or you may not read it; ask one of its admins to add you");
+        Failure::new(ErrorCode::RoomNotFound, message)
+    }
+}
+
+impl<E: Env> Service<E> {
+    /// Refuses all but the cluster's admins and the local socket. This node may not know a new admin yet, so it
+    /// refuses nobody without a read barrier.
+    pub(super) async fn admin_permit<'a>(&self, caller: &'a Caller, what: &str) -> Outcome<AdminPermit<'a>> {
+        let handle = match caller {
+            Caller::Local | Caller::User { role: UserRole::Admin, .. } => return Ok(AdminPermit(caller)),
+            Caller::User { handle, .. } => handle,
+        };
+        self.shards().barrier(GroupId::META).await?;
+        let user = self.shards().meta().view(|machine| machine.user(handle));
+        if user.is_some_and(|user| user.role() == UserRole::Admin && user.status() != UserStatus::Revoked) {
+            return Ok(AdminPermit(caller));
+        }
+        Err(Failure::forbidden(format!("{what}: {handle} is not an admin of the cluster; ask an admin to do this")))
+    }
+
+    /// The node and device through which an admin came. Every command that the audit log records has this field.
+    pub(super) fn origin(&self, AdminPermit(caller): AdminPermit<'_>) -> String {
+        let node = self.name_of(self.node());
+        match caller {
+            Caller::User { device, .. } => format!("device {device} through {node}"),
+            Caller::Local => format!("local socket of {node}"),
+        }
+    }
+
+    /// A permit to describe, purge or wipe any room of the local replica.
+    pub(super) fn operator_permit(&self, AdminPermit(caller): AdminPermit<'_>, wanted: &Wanted) -> Option<Permit> {
+        self.look_up(caller.user().ok()?.0, self.locate(wanted)?)
+    }
+
+    /// A permit according to the local replica; a refusal is linearizable.
+    pub(super) async fn permit(&self, caller: &Caller, wanted: &Wanted, action: Action) -> Outcome<Permit> {
+        match self.permit_here(caller.user()?.0, wanted, action) {
+            Some(permit) => Ok(permit),
+            None => self.permit_now(caller, wanted, action).await,
+        }
+    }
+
+    /// A permit according to the local replica alone.
+    pub(super) fn permit_here(&self, user: &Handle, wanted: &Wanted, action: Action) -> Option<Permit> {
+        self.look_up(user, self.locate(wanted)?).filter(|permit| self.decide(user, permit, action).is_ok())
+    }
+
+    /// A permit to read a room that its shard may have created before this node's directory contains it.
+    pub(super) fn find_in_shards(&self, user: &Handle, room: RoomId) -> Option<Permit> {
+        let shards = self.shards().ids().filter(|group| !group.is_meta());
+        let places = self.locate(&Wanted::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
+        places.filter_map(|place| self.look_up(user, place)).find(|it| self.decide(user, it, Action::Read).is_ok())
+    }
+
+    /// A linearizable permit.
+    pub(super) async fn permit_now(&self, caller: &Caller, wanted: &Wanted, action: Action) -> Outcome<Permit> {
+        let (user, _) = caller.user()?;
+        // An absent room takes the same steps as one that the caller may not read, so that not even the time tells
+        // them apart.
+        let shard_of = |located: Option<(RoomId, GroupId)>| {
+            located.map_or_else(|| self.shards().place_room(wanted.stand_in()), |(_, shard)| shard)
+        };
+        let expected = self.locate(wanted);
+        let mut in_shard = pin!(maybe_done(self.shards().barrier(shard_of(expected))));
+        let mut in_meta = pin!(self.shards().barrier(GroupId::META));
+        tokio::select! {
+            biased;
+            confirmed = &mut in_meta => confirmed?,
+            () = &mut in_shard => in_meta.await?,
+        }
+
+        // If the directory was out of date, the barrier that ran beside it may be of another shard, or too early.
+        let located = self.locate(wanted);
+        if located == expected {
+            in_shard.as_mut().await;
+            in_shard.take_output().transpose()?;
+        } else {
+            self.shards().barrier(shard_of(located)).await?;
+        }
+        let found = self.permit_here(user, wanted, Action::Find).ok_or_else(|| self.gone(user, wanted))?;
+        self.require(user, wanted, found, action)
+    }
+
+    /// Decides whether the holder of a permit may take an action in its room.
+    pub(super) fn decide(&self, user: &Handle, permit: &Permit, action: Action) -> Result<(), Refusal> {
+        // Messages, keyrings and roster events name their user key, which is compared when their signature is verified.
+        let mut key = Bytes::new();
+        if permit.may.manage && matches!(action, Action::Moderate | Action::Purge) {
+            let replica = self.shards().group(permit.shard).map_err(|_| Refusal::NoRight)?;
+            key = replica.view(|machine| machine.access(&Principal::User(user.clone())).key_fingerprint);
+        }
+        permit.may.decide(action, &permit.row, &key)
+    }
+
+    /// Extends a permit to another action, or words the refusal.
+    pub(super) fn require(&self, user: &Handle, wanted: &Wanted, permit: Permit, action: Action) -> Outcome<Permit> {
+        let Err(refusal) = self.decide(user, &permit, action) else { return Ok(permit) };
+        let subject = &permit.row.subject;
+        Err(Failure::forbidden(match action {
+            _ if refusal == Refusal::OtherKey => return Err(other_key(&permit.row, user.as_str()).into()),
+            Action::Find | Action::SeeAudience | Action::Read => return Err(wanted.not_found()),
+            Action::Publish => format!(
+                "publish to room {}: {user} is a reader in this room, and readers may not publish; ask an admin of \
+                 the room to give you the role `member`",
+                permit.room
+            ),
+            Action::Purge => format!("purge {subject}: {user} is not an admin of the room; ask one of its admins"),
+            _ => format!("{user} is not an admin of room {subject}; ask one of its admins"),
+        }))
+    }
+
+    /// The decision on a right of a user with their current key, and its reason. An absent room is as open as a new one.
+    pub(super) async fn explain(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<CheckAccessResponse> {
+        let place = self.locate(&Wanted::Subject(subject.clone()));
+        if let Some((_, shard)) = place {
+            self.shards().barrier(shard).await?;
+        }
+        let (row, may) = place.and_then(|at| self.look_up(user, at)).map(|it| (it.row, it.may)).unwrap_or_default();
+        let standing = self.shards().meta().view(|machine| machine.standing(user));
+        let target = AccessTarget::of_room(subject, &row, may.member.as_ref().map(MemberRow::role), right);
+        let rule = decide(right, &target, &standing);
+        let refusal = Action::of(right).and_then(|it| may.decide(it, &row, &standing.own.key_fingerprint).err());
+        if rule.allows() && refusal == Some(Refusal::OtherKey) {
+            return Ok(CheckAccessResponse { allowed: false, rule: other_key(&row, user.as_str()).message });
+        }
+        Ok(CheckAccessResponse { allowed: rule.allows(), rule: rule.to_string() })
+    }
+
+    /// The failure for a room that the user does not see: those who had access to a removed room learn that it is
+    /// gone.
+    pub(super) fn gone(&self, user: &Handle, wanted: &Wanted) -> Failure {
+        match self.removed(user, wanted) {
+            Some(Permit { row, .. }) => {
+                let message = format!("room {}: one of its admins has removed it, with all its messages", row.subject);
+                Failure::new(ErrorCode::RoomClosed, message)
+            }
+            None => wanted.not_found(),
+        }
+    }
+
+    /// A removed room with the rights that the user had. The directory no longer has it, and its subject may stand
+    /// for another room, so it is found by its id.
+    pub(super) fn removed(&self, user: &Handle, wanted: &Wanted) -> Option<Permit> {
+        let room = match wanted {
+            Wanted::Id(room) => *room,
+            Wanted::Subject(_) => self.locate(wanted)?.0,
+        };
+        let in_shard = |shard| {
+            let replica = self.shards().group(shard).ok()?;
+            let found = replica.view(|machine| machine.removed_room_access(room, user));
+            let (row, may) = found.filter(|(_, may)| may.any())?;
+            Some(Permit { room, shard, row, may })
+        };
+        self.shards().ids().filter(|group| !group.is_meta()).find_map(in_shard)
+    }
+
+    /// The failure of a user who has lost the right to read a room.
+    pub(super) fn lost(&self, user: &Handle, shard: GroupId, room: RoomId, wanted: &Wanted) -> Failure {
+        let told = self.shards().group(shard).map(|replica| {
+            let principal = Principal::User(user.clone());
+            replica.view(|machine| machine.access(&principal).status())
+        });
+        match told {
+            Ok(UserStatus::Revoked) => Failure::forbidden(format!("user {user} is revoked; an admin can reinstate it")),
+            _ if self.removed(user, &Wanted::Id(room)).is_some() => self.gone(user, &Wanted::Id(room)),
+            _ => wanted.not_found(),
+        }
+    }
+
+    /// The shard for a roster event whose author is outside the room. The event's own signatures must authorize it.
+    pub(super) fn shard_for_outsider(&self, wanted: &Wanted) -> Option<GroupId> {
+        Some(self.locate(wanted)?.1)
+    }
+
+    /// A room of the local replica with the user's rights, before any decision.
+    fn look_up(&self, user: &Handle, (room, shard): (RoomId, GroupId)) -> Option<Permit> {
+        let (row, may) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
+        Some(Permit { room, shard, row, may })
+    }
+
+    /// Finds room and shard in the local directory.
+    fn locate(&self, wanted: &Wanted) -> Option<(RoomId, GroupId)> {
+        self.shards().meta().view(|machine| {
+            let room = match wanted {
+                Wanted::Id(room) => *room,
+                Wanted::Subject(subject) => machine.room_of(subject)?,
+            };
+            let DirectoryRow { shard, .. } = machine.directory(room)?;
+            Some((room, GroupId(shard)))
+        })
+    }
+
+    /// A room as its members see it.
+    pub(super) fn describe(&self, permit: &Permit) -> Room {
+        let replica = self.shards().group(permit.shard).ok();
+        let leader = replica.and_then(|replica| replica.leader());
+        let now_ms = self.shards().log_time_now(permit.shard);
+        let known = replica.map(|it| it.view(|machine| (machine.ids_reach_ms(permit.room, now_ms), machine.history())));
+        let (ids_reach_ms, history) = known.unwrap_or_default();
+        let row = permit.row.clone();
+        Room {
+            room_id: permit.room.to_bytes(),
+            subject: row.subject,
+            policy: row.policy,
+            shard: permit.shard.0,
+            floor: row.floor,
+            head: row.next_sequence.saturating_sub(1),
+            roster_height: row.roster_height,
+            roster_hash: row.roster_hash,
+            members: row.members,
+            epoch: row.epoch,
+            created_ms: row.created_ms,
+            size_bytes: row.size_bytes,
+            own_role: permit.may.role().into(),
+            leader: leader.map_or(0, |leader| leader.0),
+            until_acked: row.until_acked,
+            keyrings: uses_keyrings(&permit.row),
+            guests: takes_guests(&permit.row),
+            feature_level: self.shards().feature_level(),
+            ids_reach_ms,
+            history,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_room_reference_is_checked_at_the_door() {
+        let wanted = |room| Wanted::of(Some(&RoomRef { room: Some(room) }));
+        assert!(Wanted::of(None).is_err());
+        assert!(wanted(room_ref::Room::RoomId(vec![1; 15].into())).is_err());
+        assert!(wanted(room_ref::Room::Subject("a.*".into())).is_err());
+        let found = wanted(room_ref::Room::Subject("ops.dpkg".into())).expect("a subject");
+        assert!(found.not_found().message.contains("ops.dpkg"));
+        assert_eq!(found.not_found().code, ErrorCode::RoomNotFound);
+    }
+}
