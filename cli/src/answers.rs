@@ -39,10 +39,10 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
     let step = format!("open the room for answers, {subject}");
     let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
     let mut attempts = 1;
-    let room = loop {
+    loop {
         match bus.room(subject.as_str()).await {
             Err(error) if error.code == ErrorCode::RoomNotFound => {}
-            found => break found.during(&step)?,
+            found => break found.map(drop).during(&step)?,
         }
         if bus.keys().check_new_room(&subject, policy).is_err() {
             // An admin cannot create this room in their place, because it must have no third member.
@@ -54,13 +54,13 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
         }
         match bus.client().create_room(&subject, policy).await {
             Err(error) if error.code == ErrorCode::AlreadyExists && attempts < ATTEMPTS_MAX => attempts += 1,
-            made => break made.during(&step)?.room,
+            made => break made.map(drop).during(&step)?,
         }
         tokio::time::sleep(PAUSE).await;
-    };
+    }
 
     // Any user may have created a room with this subject.
-    let members = bus.members(subject.as_str()).await.during(&step)?;
+    let (room, members) = bus.keys().room_with_members(&subject).await.during(&step)?;
     let stranger = members.iter().find(|member| member.user != agent && member.user != user);
     let found = match stranger {
         Some(stranger) => Some(format!("the member {}", stranger.user)),

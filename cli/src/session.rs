@@ -102,18 +102,29 @@ impl Session {
         }
         let events = session.client.events();
         tokio::spawn(tell(session.client.clone(), events, out, global.verbose));
-        warn_of_cuts(&session.client, out);
+        warn_of_trust(&session.client, out);
         key_store::warn_of_foreign_home(out);
         Ok(session)
     }
 }
 
-/// Prints a warning for each encrypted room that this device uses for the first time since a restore of the cluster.
-pub fn warn_of_cuts(client: &Client, out: Output) {
+/// Prints a warning for each encrypted room that this device uses for the first time since a restore of the cluster, and
+/// for each key that takes the place of a compared one.
+pub fn warn_of_trust(client: &Client, out: Output) {
     let mut cuts = client.history_cuts();
     tokio::spawn(async move {
         while let Some(cut) = cuts.recv().await {
             out.warn_of_cut(&cut);
+        }
+    });
+
+    let Ok(mut users) = sealer(client.clone()).map(|sealer| sealer.uncompared_keys()) else { return };
+    tokio::spawn(async move {
+        while let Some(user) = users.recv().await {
+            out.talk(format!(
+                "warning: {user} has another key than the one that was compared on this device, and reads with it in rooms \
+                 whose admins have added it\nask {user} for their device id, and run: unibusctl device verify ID {user}"
+            ));
         }
     });
 }
@@ -244,7 +255,7 @@ impl From<Error> for Failure {
         if let Some(failure) = key_store::failure(&error) {
             return failure;
         }
-        if error.has(Reason::MessageLost) {
+        if error.has(Reason::MessageLost) || error.has(Reason::WasEncrypted) {
             let remedy = error.remedy().map(str::to_owned);
             return Self { retry: "never", remedy, ..Self::of_code(error.code, error.message) };
         }

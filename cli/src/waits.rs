@@ -12,7 +12,7 @@ use crate::args::Global;
 use crate::exit::{Failure, Result};
 use crate::key_store;
 use crate::output::{Output, count};
-use crate::session::{Session, failover, warn_of_cuts};
+use crate::session::{Session, failover, warn_of_trust};
 
 /// Retries that are shorter than this are not reported.
 const QUIET: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ impl Waits {
         let client = Session::prepare(global)?.client;
         let waits = Self { out, wait: Arc::default() };
         tokio::spawn(waits.clone().follow(client.clone(), client.events(), global.verbose));
-        warn_of_cuts(&client, out);
+        warn_of_trust(&client, out);
         key_store::warn_of_foreign_home(out);
         Ok((client, waits))
     }

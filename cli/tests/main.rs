@@ -22,3 +22,4 @@ mod queues;
 mod space;
 mod state;
 mod steps;
+mod trust;

@@ -9,6 +9,7 @@ import (
 	"crypto/ed25519"
 	"encoding/hex"
 	"errors"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -442,6 +443,36 @@ func TestAnEncryptedRoomNeverSendsToItsPlaintextSuccessor(t *testing.T) {
 	err := errorOf(s.room.Publish(s.ctx, []byte("secret")))
 	same(t, "refused", errors.Is(err, ErrRoomClosed) || errors.Is(err, ErrRoomNotFound), true)
 	same(t, "stored", texts(t, successor), "")
+}
+
+func TestOnlyAnAdminOfAnEncryptedRoomMakesItsSubjectPlaintext(t *testing.T) {
+	s := newScene(t)
+	subject := s.room.Subject()
+	alice := s.pinned()[0]()
+	bob := s.bob.connect(t)
+	ok(bob.Room(s.ctx, subject))
+	done(s.room.Remove(s.ctx))
+	taken := ok(s.eve.connect(t).EnsureRoom(s.ctx, subject, Plaintext()))
+	done(taken.AddMember(s.ctx, s.alice.name, RoleMember))
+	done(taken.AddMember(s.ctx, s.bob.name, RoleMember))
+
+	fails(t, errorOf(bob.Room(s.ctx, subject)), ErrCorrupt, "knew the subject as encrypted")
+	refusal, _ := errors.AsType[*Error](errorOf(alice.Room(s.ctx, subject)))
+	_, advised, _ := strings.Cut(refusal.Remedy, "delete ")
+	file, _, _ := strings.Cut(advised, ", ")
+	done(os.Remove(file))
+	ok(s.attempt(alice))
+
+	done(taken.Remove(s.ctx))
+	s.create(subject, Plaintext())
+	ok(s.attempt(bob))
+}
+
+func TestANodeHidesNoMemberOfTheRoster(t *testing.T) {
+	s := newScene(t)
+	tell(&s.liar, func(page *v1.ListMembersResponse) { page.Members = page.Members[:1] })
+	members := ok(ok(s.diskless().Room(s.ctx, s.room.Subject())).Members(s.ctx))
+	same(t, "members", slices.Equal(members, []Member{{s.alice.name, RoleAdmin}, {s.bob.name, RoleMember}}), true)
 }
 
 func TestTheRulesOfATrustFileHold(t *testing.T) {

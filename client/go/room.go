@@ -64,7 +64,7 @@ type Member struct {
 	Role Role
 }
 
-// Members lists the room's members as the nodes report them, in order of their names.
+// Members lists the room's members in order of their names. In an encrypted or signed room, the list is verified.
 func (r *Room) Members(ctx context.Context) ([]Member, error) {
 	listed, err := r.listMembers(ctx)
 	var members []Member
@@ -76,6 +76,9 @@ func (r *Room) Members(ctx context.Context) ([]Member, error) {
 }
 
 func (r *Room) listMembers(ctx context.Context) ([]*v1.RoomMember, error) {
+	if r.protection != e2e.Plaintext {
+		return r.bus.keys.Members(ctx, r.id)
+	}
 	var members []*v1.RoomMember
 	request := &v1.ListMembersRequest{Room: names.ByID(r.id), PageSize: pageSize}
 	for {
@@ -158,11 +161,8 @@ func (r *Room) ensureMember(ctx context.Context, e *v1.RosterEvent) error {
 		return err
 	case !slices.ContainsFunc(members, isWanted):
 		return exists
-	case r.protection == e2e.Plaintext:
-		return nil
 	}
-	// The room may have begun to share its history since this device read the roster.
-	return r.bus.keys.NoteChange(ctx, r.id, nil)
+	return nil
 }
 
 // RemoveMember removes a user, who can neither read nor publish from then on.

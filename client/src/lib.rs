@@ -64,6 +64,7 @@ pub use raw::publish::{Ack, Comparison, Message, MessageId, Publisher, Publisher
 pub use raw::restore::HistoryCut;
 pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
 pub use raw::rooms_consumer::RoomsConsumer;
+pub use raw::signing::RoomCreation;
 pub use raw::subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};
 pub use transport::config::ClientConfig;
 pub use transport::event::ClientEvent;

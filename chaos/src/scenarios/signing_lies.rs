@@ -7,7 +7,9 @@ use unibus_client::e2e::Sealer;
 use unibus_client::{Client, Error, ErrorCode};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{AppendRosterRequest, GetRoomResponse, ReadRosterResponse, Room, RoomPolicy, RoomRole};
+use unibus_proto::v1::{
+    AppendRosterRequest, GetRoomResponse, ListMembersResponse, ReadRosterResponse, Room, RoomPolicy, RoomRole,
+};
 
 use super::keyring_lies::Failure;
 use crate::sim::liar::Liar;
@@ -46,6 +48,13 @@ pub(super) async fn play(liar: &Liar, alice: &Client<Liar>, bob: &Handle, dir: &
     }
 
     let with_bob = admin().add_member(&vault, bob, RoomRole::Member).await?;
+    let members = alice.members(&vault).await?;
+    liar.tell("ListMembers", |answer: &mut ListMembersResponse| answer.members.truncate(1));
+    if program().room_with_members(&vault).await?.1 != members {
+        return Err(Failure("a node's list of members was shown".into()));
+    }
+    liar.be_honest();
+
     admin().remove_member(&vault, bob).await?;
     let hide_removal = || {
         let last = with_bob.sequence;

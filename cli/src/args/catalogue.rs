@@ -78,6 +78,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("room list", Read, "member of the cluster", "room_list"),
     ("room info", Read, "subscribe to the room", "room"),
     ("room accept-restore", Destroy, "subscribe to the room", "restore_accepted"),
+    ("room accept-plaintext", Destroy, "publish in the room", "plaintext_accepted"),
     ("room remove", Destroy, "admin of the room", "room_removed"),
     ("room erase", Destroy, "admin of the room", "message_erased"),
     ("room purge", Destroy, "admin of the room or of the cluster", "room"),

@@ -142,8 +142,9 @@ pub enum DeviceCommand {
     /// Marks a user's key as verified, using a device id that the user gave you
     ///
     /// Ask the user directly for their device id, which `unibusctl whoami` prints on their machine. After you verify
-    /// the id, your device accepts only that user's verified key when it encrypts messages for the user or adds the
-    /// user to a room. Without verification, your device trusts the first key that it sees for the user.
+    /// the id, your device adds the user to rooms only with the verified key. It encrypts for another key only if a
+    /// signed change has replaced the key and a room's admin has added the new one, and then prints a warning. Without
+    /// verification, your device trusts the first key that it sees for the user.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31

@@ -143,6 +143,21 @@ pub enum RoomCommand {
         /// The room
         subject: Subject,
     },
+    /// Lets this device send plaintext to a subject that it knew as encrypted
+    ///
+    /// After an encrypted room is removed, any user may create a plaintext room with its subject. A device that knew the
+    /// encrypted room writes to the new one only if it can see that you or an admin of the earlier room created it.
+    ///
+    /// Before you run this command, ask that admin whether the new room is genuine. It applies to all programs that use
+    /// this device's key store, without a restart. It does not override a trust file.
+    #[command(
+        before_help = "Examples:\n  unibusctl room accept-plaintext ops.log",
+        after_help = "Next: unibusctl room member list SUBJECT"
+    )]
+    AcceptPlaintext {
+        /// The room
+        subject: Subject,
+    },
     /// Removes a room with all its messages, keys, locks and schedules (room admins only)
     ///
     /// The room's subscribers and publishers get the error ROOM_CLOSED, and its name becomes available for a new room.

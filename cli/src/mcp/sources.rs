@@ -188,7 +188,7 @@ impl Sources {
     /// Opens a room from the start of the agent's membership; `None` if the agent is no member.
     async fn open_as_member(&self, subject: &Subject, room: &Room) -> std::result::Result<Option<Jobs>, Error> {
         let agent = self.bus.identity().handle.as_str();
-        let members = self.bus.members(subject.as_str()).await?;
+        let members = self.bus.client().members(subject).await?;
         let Some(member) = members.iter().find(|member| member.user == agent) else { return Ok(None) };
         let since = member.since_sequence;
         let start = if since > room.floor { Start::Sequence(Sequence(since)) } else { Start::Earliest };

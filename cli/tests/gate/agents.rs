@@ -397,7 +397,8 @@ fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
     let node = Node::start();
     add_person(&node, "ann");
     node.ok("room create team && u room member add team ann && u pub team hello");
-    node.ok("whoami && mkdir new && (cd new && u identity new ann) && u user rekey ann --key new/ann.pub --yes");
+    // This device is not given the new key.
+    node.ok("identity new ann --out new && UNIBUS_KEY_STORE=memory unibusctl user rekey ann --key new/ann.pub --yes");
 
     let said = node.shell("u agent new scout");
 

@@ -133,7 +133,7 @@ impl<P: Platform> Unibus<P> {
         self.client.remove_room(subject(room)?).await
     }
 
-    /// Lists the members of a room, ordered by handle.
+    /// Lists the members of a room, ordered by handle. In an encrypted or signed room, the list is verified.
     ///
     /// Cancel safe.
     ///
@@ -146,7 +146,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn members(&self, room: &str) -> Result<Vec<RoomMember>, Error> {
-        self.client.members(subject(room)?).await
+        Ok(self.keys().room_with_members(&subject(room)?).await?.1)
     }
 
     /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history. A

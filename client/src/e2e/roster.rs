@@ -11,7 +11,7 @@ use unibus_proto::log::reply::Reply;
 use unibus_proto::log::{FeatureLevel, Proposal, RoomCreate, RosterAppend};
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::{
-    EpochBump, ReadRosterResponse, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed,
+    EpochBump, ReadRosterResponse, RoomMember, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed,
 };
 
 use crate::{Error, ErrorCode, Received, RosterChange};
@@ -344,6 +344,20 @@ impl Roster {
             Some((user.clone(), fingerprint))
         };
         self.members.iter().filter_map(now).collect()
+    }
+
+    /// The current members, in the form in which nodes list them.
+    pub fn member_list(&self) -> Vec<RoomMember> {
+        let listed = |(user, standings): (&Handle, &Vec<(u64, Standing)>)| {
+            let (role, fingerprint) = standings.last()?.1?;
+            Some(RoomMember {
+                user: user.to_string(),
+                role: role.into(),
+                key_fingerprint: fingerprint.to_vec().into(),
+                since_sequence: self.joined(user.as_str()).map_or(0, |(sequence, _)| sequence),
+            })
+        };
+        self.members.iter().filter_map(listed).collect()
     }
 
     /// The key generation that was in force for a message at `sequence`.

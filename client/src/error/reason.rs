@@ -38,6 +38,8 @@ pub enum Reason {
     AnswerLost,
     /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
     WorkerGoesOn,
+    /// A plaintext room has the subject of an encrypted one that this device knew. The message includes the remedy.
+    WasEncrypted,
 }
 
 impl Reason {
@@ -55,6 +57,7 @@ impl Reason {
             Self::FileTooLarge => "it is too large for",
             Self::AnswerLost => "an earlier attempt got no answer",
             Self::WorkerGoesOn => "; the worker goes on",
+            Self::WasEncrypted => WAS_ENCRYPTED,
         }
     }
 
@@ -90,6 +93,9 @@ pub(crate) const KEY_STORE: &str = "keys of this device in ";
 /// The beginning of the error for a message that was given to a failed publisher, whose own error follows.
 pub(crate) const PUBLISHER_STOPPED: &str =
     "this publisher has stopped after an error, so open a new publisher to continue; the error was: ";
+
+/// The phrase of [`Reason::WasEncrypted`].
+pub(crate) const WAS_ENCRYPTED: &str = "this device knew the subject as encrypted";
 
 pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::NotEncrypted,

@@ -33,6 +33,9 @@ impl Error {
         }
         match (self.situation, self.retry()) {
             _ if self.has(Reason::WorkerGoesOn) => None,
+            _ if self.has(Reason::WasEncrypted) => {
+                Some("first ask an admin of the earlier room whether the new one is genuine")
+            }
             _ if self.has(Reason::SourceConsumed) => Some("open the source again, and pass the new one"),
             _ if self.has(Reason::MessageLost) => Some("drop the answer, or publish it as a message that is no reply"),
             (Situation::WrongTime, _) => Some(

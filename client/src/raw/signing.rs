@@ -6,7 +6,8 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use unibus_proto::id::RoomId;
+use unibus_machine::verify_create;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomPolicy, RosterEntry, RosterEvent, Signed};
@@ -49,6 +50,20 @@ impl Chain {
     }
 }
 
+/// The signed event that created a room.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RoomCreation {
+    /// The creator's name, which only the nodes connect with the key.
+    pub creator: Handle,
+    /// SHA-256 of the creator's user key.
+    pub fingerprint: [u8; 32],
+    /// The room's first policy.
+    pub policy: RoomPolicy,
+    /// The signed time, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+}
+
 /// Remembers an event once the nodes have stored it.
 pub(crate) type Recorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
 
@@ -67,6 +82,25 @@ pub(crate) trait Pins: Send + Sync {
 }
 
 impl<P: Platform> Client<P> {
+    /// Verifies the creation of the room whose id a lookup of `subject` has returned. The error is `ROOM_NOT_FOUND` if
+    /// the caller may not see the room's roster.
+    pub async fn room_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomCreation, Error> {
+        let first = self.roster(id, 0).await?.into_iter().next().unwrap_or_default();
+        let event = first.event.unwrap_or_default();
+        let creation = verify_create(self.cluster_id(), &event, &first.actor.unwrap_or_default())
+            .ok()
+            .filter(|creation| creation.room == id && creation.subject == *subject)
+            .ok_or_else(|| {
+                lie(format!("the roster of room {id} does not begin with a signed creation of {subject}"))
+            })?;
+        Ok(RoomCreation {
+            creator: creation.creator,
+            fingerprint: creation.fingerprint,
+            policy: creation.policy,
+            created_ms: event.decode_unverified::<RosterEvent>().unwrap_or_default().created_ms,
+        })
+    }
+
     /// Verifies a node's description of a room, which must have `subject` if one is given.
     pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<Chain, Error> {
         let id = RoomId::from_bytes(&room.room_id)

@@ -29,6 +29,7 @@ const FAULT_DELAY_MS_MAX: u64 = 120;
 
 impl World {
     pub async fn take(&mut self, step: Step) -> Checked<bool> {
+        self.accept_plaintext(step.0, step.1).await?;
         let has_effect = self.act(step).await?;
         if has_effect && !matches!(step.2, Action::Fault { .. }) {
             self.audit(step.1).await?;

@@ -78,6 +78,17 @@ impl World {
         Ok(true)
     }
 
+    /// Accepts a plaintext room for a user who has only a grant, and so cannot see who has replaced an encrypted room.
+    /// Members must do without this.
+    pub async fn accept_plaintext(&self, user: User, place: Place) -> Checked {
+        let is_hidden = |room: &Room| !room.protection.encrypts() && !room.members.contains_key(&user);
+        if self.model.rooms.get(&place).is_some_and(is_hidden) && self.model.may_publish(user, place) {
+            let keys = self.bus(user).keys();
+            self.site.insist(async || keys.accept_plaintext(&place.subject()).await).await?;
+        }
+        Ok(())
+    }
+
     pub async fn keep(&mut self, user: User, place: Place, keeping: Keeping) -> Checked<bool> {
         let bus = self.bus(user);
         let room = self.model.room(place);

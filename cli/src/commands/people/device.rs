@@ -90,9 +90,10 @@ impl Trust<'_> {
                     signed(key)
                 ),
             ),
-            Some((false, 0, _)) => {
-                ("contradicted", "DO NOT BELIEVE IT: a trust file or an invitation names a different key".into())
-            }
+            Some((false, 0, _)) => (
+                "contradicted",
+                "DO NOT BELIEVE IT: a trust file, an invitation or a key file names a different key".into(),
+            ),
             Some((false, since, _)) => {
                 ("contradicted", format!("DO NOT BELIEVE IT: a different key was seen first, on {}", rfc3339(since)))
             }
@@ -100,7 +101,9 @@ impl Trust<'_> {
             Some((true, _, None)) if let Some(key) = &self.replaced => {
                 ("seen", format!("trusted because it replaced an earlier key ({}); {COMPARE}", signed(key)))
             }
-            Some((true, 0, None)) => ("seen", "trusted because a trust file or an invitation names this key".into()),
+            Some((true, 0, None)) => {
+                ("seen", "trusted because a trust file, an invitation or a key file names this key".into())
+            }
             Some((true, since, None)) => (
                 "seen",
                 format!(
@@ -263,7 +266,7 @@ async fn verify(device: DeviceId, user: Option<&Handle>, global: &Global, out: O
         || json!({ "user": user.as_str(), "device": device.to_string(), "key_fingerprint": fingerprint }),
         || format!("{device} is {user}'s"),
     )?;
-    out.hint(format!("from now on, this device accepts only the key {fingerprint} for {user}"));
+    out.hint(format!("from now on, this device adds {user} to rooms only with the key {fingerprint}"));
     Ok(())
 }
 

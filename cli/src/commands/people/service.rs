@@ -13,7 +13,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomRole, UserRole, UserStatus};
 
 use super::identity::fill;
-use super::trust;
+use super::{trust, user};
 use crate::args::{Global, Membership, ServiceCommand, ServiceNewArgs};
 use crate::commands::rooms::member;
 use crate::commands::rooms::room::role_name;
@@ -57,6 +57,7 @@ async fn new(session: &Session, args: &ServiceNewArgs, out: Output) -> Result<()
         return Err(failure);
     }
 
+    user::pin_key(client, &bundle.identity.public_card(), out).await?;
     let joined = join(client, args, &mut bundle, file).await;
     let roles = joined.map_err(|failure| interrupted(failure.partly(), args, &bundle, file, out))?;
     report(args, &bundle, &roles, file, user_exists, out)?;
@@ -172,7 +173,8 @@ async fn join(
 
     let mut roles = Vec::new();
     for Membership { subject, role } in &args.rooms {
-        let members = client.members(subject).await.during(format!("members of room {subject}"))?;
+        let members =
+            bus(client.clone())?.members(subject.as_str()).await.during(format!("members of room {subject}"))?;
         let known = members.iter().find(|member| member.user == args.name.as_str());
         if known.is_none() {
             // The key is the one that was made here, whatever a node says.

@@ -66,14 +66,20 @@ async fn export(args: &TrustExportArgs, session: Session, out: Output) -> Result
 /// The trust of a user whom `creator` has just added, as the client `user` of that user.
 ///
 /// The new user's rooms are checked against the pins of `creator`, so that a node cannot use the first contact of the
-/// new identity to show it other rooms. `rooms` are those that the user is known to have, whatever nodes list.
+/// new identity to show it other rooms. It pins the named `rooms`, and those of the user's other rooms that `creator` has
+/// pinned: anybody can put a room into the user's listing.
 pub async fn of_new_user(creator: &Client, user: Client, mut rooms: Vec<Subject>) -> Result<Trust> {
     let listed = user.list_rooms(None).await.during(STEP)?;
-    rooms.extend(listed.iter().filter_map(|room| room.subject.parse().ok()));
+    let creator = sealer(creator.clone())?;
+    for subject in listed.iter().filter_map(|room| room.subject.parse().ok()) {
+        if creator.has_pin(&subject).await.during(STEP)? {
+            rooms.push(subject);
+        }
+    }
     rooms.sort();
     rooms.dedup();
-    let known = sealer(creator.clone())?.export_trust_of(&rooms).await.during(STEP)?;
-    Unibus::from_client(user).keys_in_memory().trusting(known).keys().export_trust().await.during(STEP)
+    let known = creator.export_trust_of(&rooms).await.during(STEP)?;
+    Unibus::from_client(user).keys_in_memory().trusting(known).keys().export_trust_of(&rooms).await.during(STEP)
 }
 
 /// Writes the trust file beside a new identity file, and returns its path. A failure is only a warning, because the

@@ -115,6 +115,18 @@ fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
     Ok(card)
 }
 
+/// Pins the key that a user has just been given. A failure is only a warning, because the cluster has the key by now.
+pub async fn pin_key(client: &Client, card: &PublicCard, out: Output) -> Result<()> {
+    if let Err(error) = sealer(client.clone())?.pin_key(card).await {
+        let user = &card.handle;
+        out.talk(format!(
+            "warning: the key of {user} was not pinned: {}\nonce that is repaired, run: unibusctl device verify ID {user}",
+            error.message
+        ));
+    }
+    Ok(())
+}
+
 async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Result<u8> {
     let card = load_card("rekey", handle, key)?;
     let client = Session::open(global, out)?.client;
@@ -123,6 +135,7 @@ async fn rekey(handle: &Handle, key: &Path, global: &Global, out: Output) -> Res
     );
     confirm(global, out, &what, handle.as_str())?;
     let answer = client.rekey_user(&card).await.during(format!("rekey user {handle}"))?;
+    pin_key(&client, &card, out).await?;
     let what = format!(
         "{handle} signs in with the key {} from now on; the devices of the previous key no longer have access",
         card.fingerprint()
@@ -163,6 +176,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
             format!("add user {}: the user exists as {found}, expected {wanted}; nothing was changed", args.handle);
         return Err(Failure::local(message).remedy(format!("unibusctl user role {} {wanted}", args.handle)));
     }
+    pin_key(&client, &card, out).await?;
     out.either(
         "user_add",
         || {

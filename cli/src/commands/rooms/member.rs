@@ -202,7 +202,7 @@ fn told(out: Output, subject: &Subject, user: &Handle, role: &str, sequence: u64
 }
 
 async fn list_members(client: &Client, subject: &Subject, out: Output) -> Result<()> {
-    let members = client.members(subject).await.during(format!("members of room {subject}"))?;
+    let members = bus(client.clone())?.members(subject.as_str()).await.during(format!("members of room {subject}"))?;
     if out.json {
         let list: Vec<_> = members.iter().map(describe_member).collect();
         return out.object("member_list", json!({ "subject": subject.as_str(), "members": list }));

@@ -37,6 +37,7 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
         }
         RoomCommand::Info { subject } => info(&Session::open(global, out)?.client, subject, out).await,
         RoomCommand::AcceptRestore { subject } => accept_restore(subject, global, out).await,
+        RoomCommand::AcceptPlaintext { subject } => accept_plaintext(subject, global, out).await,
         RoomCommand::Remove { subject, wipe } => delete::remove(subject, wipe.wait, global, out).await,
         RoomCommand::Erase { subject, sequence, wipe } => {
             delete::erase(subject, *sequence, wipe.wait, global, out).await
@@ -199,6 +200,19 @@ async fn accept_restore(subject: &Subject, global: &Global, out: Output) -> Resu
         )
     };
     out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
+}
+
+async fn accept_plaintext(subject: &Subject, global: &Global, out: Output) -> Result<()> {
+    let sealer = sealer(Session::open(global, out)?.client)?;
+    let readers = format!("the nodes and the new room's readers can read what this device sends to {subject}");
+    confirm_loss(global, out, &format!("in plaintext, {readers}"), subject.as_str())?;
+
+    let changed = sealer.accept_plaintext(subject).await.during(format!("accept the plaintext room {subject}"))?;
+    let words = || match changed {
+        true => format!("accepted: {readers}"),
+        false => format!("nothing to accept: this key store refuses no plaintext room {subject}"),
+    };
+    out.either("plaintext_accepted", || json!({ "subject": subject.as_str(), "changed": changed }), words)
 }
 
 /// The policy with the given limits changed.

@@ -309,9 +309,13 @@ func redirected(subject string, pin subjectPin, id string) error {
 	return fault.New(fault.Corrupt, problem, subject, kindOf(pin.IsSigned), pin.Room, id)
 }
 
+// subjectRecord uses a hash, which fits into a file name, and keeps subjects apart where the file system ignores case.
+func subjectRecord(subject string) string {
+	return fmt.Sprintf("subject-%x", signed.Sum([]byte(subject)))
+}
+
 func (k *Keys) pinSubject(ctx context.Context, subject, id string, r *roster) error {
-	// The hash fits into a file name, and keeps subjects apart where the file system ignores case.
-	record := fmt.Sprintf("subject-%x", signed.Sum([]byte(subject)))
+	record := subjectRecord(subject)
 	for range AttemptsMax {
 		var pin subjectPin
 		before, err := k.pins.load(record, &pin)
@@ -332,6 +336,11 @@ func (k *Keys) pinSubject(ctx context.Context, subject, id string, r *roster) er
 			if !isReplaced || r == nil && proven != nil && (proven.policy.Encrypt || proven.policy.Sign) {
 				return redirected(subject, pin, id)
 			}
+			if !pin.IsSigned && (r == nil || !r.policy.Encrypt) {
+				if err := k.checkPlaintext(ctx, subject, pin, id); err != nil {
+					return err
+				}
+			}
 		}
 
 		pin = subjectPin{}
@@ -343,6 +352,63 @@ func (k *Keys) pinSubject(ctx context.Context, subject, id string, r *roster) er
 		}
 	}
 	return keepsChanging(id)
+}
+
+// checkPlaintext refuses a plaintext room in the place of an encrypted one, unless this user or an admin of that room
+// has created it. Anybody may take the subject of a removed room.
+func (k *Keys) checkPlaintext(ctx context.Context, subject string, former subjectPin, id string) error {
+	var pin roomPin
+	if _, err := k.pins.load(roomRecord(string(former.Room)), &pin); err != nil {
+		return err
+	}
+	pin.Lineage.Admins = append(pin.Lineage.Admins, hash(k.identity.Device.UserKeyFingerprint))
+
+	r := newRoster(k.cluster, id)
+	request := &v1.ReadRosterRequest{Room: names.ByID(id), PageSize: 1}
+	page, err := v1.NewRoomServiceClient(k.conn).ReadRoster(ctx, request)
+	switch {
+	case fault.IsGone(err):
+		// A publish grant does not show a plaintext room's roster.
+	case err != nil:
+		return err
+	case len(page.Entries) == 0 || r.apply(page.Entries[0]) != nil || r.subject != subject || r.policy.Encrypt:
+		return redirected(subject, former, id)
+	case r.succeeds(subject, pin.Lineage):
+		return nil
+	case r.createdMs <= pin.Lineage.CreatedMs:
+		// A restore that has lost the encrypted room brings back the one before it.
+		notices, err := k.notices(ctx)
+		hasLost := func(notice *v1.RestoreNotice) bool { return isInPeriod(notice, pin.Lineage.CreatedMs) }
+		if err != nil || slices.ContainsFunc(notices, hasLost) {
+			return err
+		}
+	}
+
+	remedy := "restart this program"
+	if k.pins.dir != "" {
+		remedy = "delete " + filepath.Join(k.pins.dir, subjectRecord(subject)) + ", or without that file " + remedy
+	}
+	const problem = "%s: this device knew the subject as encrypted, but found a plaintext room, and no proof that an " +
+		"admin of the encrypted room has created it; nothing was sent"
+	return fault.Advise(fault.New(fault.Corrupt, problem, subject), "if that admin confirms the new room, "+remedy)
+}
+
+// Members returns the current members of an encrypted or signed room by its verified roster, in order of their names.
+func (k *Keys) Members(ctx context.Context, room string) ([]*v1.RoomMember, error) {
+	r, err := k.refresh(ctx, room, nil)
+	if err != nil {
+		return nil, err
+	}
+	if r.isClosed {
+		return nil, fault.New(fault.RoomClosed, "room %s was removed", r.subject)
+	}
+	var members []*v1.RoomMember
+	for _, user := range slices.Sorted(maps.Keys(r.standings)) {
+		if member := r.current(user); member.role != noRole {
+			members = append(members, &v1.RoomMember{User: user, Role: member.role, KeyFingerprint: member.fingerprint[:]})
+		}
+	}
+	return members, nil
 }
 
 // isReplaced reports whether an admin has signed the removal of a room or has created its successor, or a signed

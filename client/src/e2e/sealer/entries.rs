@@ -49,7 +49,7 @@ impl<P: Platform> EntrySeals<P> {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
     pub async fn of(sealer: Sealer<P>, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
         let mut state = sealer.state.lock().await;
-        let encrypted = sealer.verify_room(&mut state, subject, found, Purpose::Read).await?;
+        let encrypted = sealer.verify_room(&mut state, subject, found, Purpose::State).await?;
         let room = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
         drop(state);
         let is_encrypted = encrypted.is_some();

@@ -152,7 +152,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// The fingerprint with which a user is added to a room, unless only the nodes know the user: that of the key which
-    /// this device has met, or else of the key that has accepted this device's invitation.
+    /// this device [knows](Self::known), or else of the key that has accepted this device's invitation.
     pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         if let Some(known) = self.known(user).await? {
             return Ok(Some(known.fingerprint));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::Mutex;
-use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
@@ -18,6 +18,7 @@ use super::inbound::InboundSession;
 use super::roster::Roster;
 use super::store::{KeyStore, Records, Store};
 use super::{Refusal, Trust};
+use crate::transport::event::Events;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RosterChange, Situation};
 
@@ -34,6 +35,7 @@ mod lane;
 mod own_changes;
 mod people;
 mod pins;
+mod plaintext;
 mod publishing;
 mod questions;
 mod reading;
@@ -80,6 +82,8 @@ struct Shared {
     writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<Writer>>>,
     /// The newest history of the cluster in which this program has read a roster.
     history: AtomicU64,
+    /// The watchers of [`Sealer::uncompared_keys`].
+    uncompared: Events<Handle>,
 }
 
 /// The reason why a room is looked up.
@@ -87,6 +91,8 @@ struct Shared {
 pub(super) enum Purpose {
     Read,
     Publish,
+    /// Reading and writing keys, locks and schedules.
+    State,
 }
 
 #[derive(Default)]
@@ -171,6 +177,7 @@ impl<P: Platform> Sealer<P> {
             store: OnceLock::new(),
             writers: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
+            uncompared: Events::default(),
         };
         Self { client, shared: Arc::new(shared), state: Arc::default() }
     }
@@ -266,9 +273,12 @@ impl<P: Platform> Sealer<P> {
             self.read_roster(state, id).await?;
         }
         // A publisher loses nothing if it takes a signed room for another kind, so it is spared the look at the store.
-        let is_checked = is_signed || purpose == Purpose::Read;
+        let is_checked = is_signed || purpose != Purpose::Publish;
         let was_pinned = is_checked && self.check_signed(state, subject, id, is_signed).await?;
         self.pin(state, subject, id, is_encrypted).await?;
+        if !is_encrypted && purpose != Purpose::Read {
+            Box::pin(self.check_plaintext(subject, id)).await?;
+        }
         if is_signed {
             if !was_pinned {
                 self.put(&signed_place(subject.as_str()), &id.to_string()).await?;

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use tokio::sync::mpsc;
+use unibus_proto::files::PublicCard;
 use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::signed::sha256;
 
 use super::Sealer;
 use crate::e2e::store::Records;
@@ -15,7 +18,43 @@ use crate::{Error, ErrorCode};
 /// Prefix of the records of replaced user keys.
 const REPLACED: &str = "replaced/";
 
+/// The record of a user's compared key. It stands apart from the key that this device encrypts for, which follows the
+/// rosters.
+fn compared_place(user: &Handle) -> String {
+    format!("compared/{user}")
+}
+
+/// A user with the key that a person has verified on this device, or else has given to it.
+fn compared<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
+    match Acquaintance::load(records, user)? {
+        Some(met) if met.verified_ms.is_some() => Ok(Some(met)),
+        _ => records.get(&compared_place(user)),
+    }
+}
+
+fn not_as_compared(user: &Handle) -> Error {
+    let message = format!(
+        "devices of {user}: their key differs from the one that was given to this device, and no admin has signed the \
+         change; nothing was sent. Either a node lies, or a restore has lost that key. Ask {user} for their device id, and \
+         run: unibusctl device verify ID {user}"
+    );
+    Error::new(ErrorCode::Corrupt, message)
+}
+
 impl<P: Platform> Sealer<P> {
+    /// Pins a key that did not come from the nodes, such as that of a user whom the caller has added.
+    /// [`Unibus::add_member`](crate::Unibus::add_member) signs no other key for that user, except a
+    /// [verified](Self::verify) one.
+    pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
+        self.put(&compared_place(&card.handle), &Acquaintance::pinned(sha256(&card.user_key), 0, [0; 32])).await
+    }
+
+    /// Reports each user for whose new key this sealer or one of its forks begins to encrypt, because a room's admin has
+    /// signed that key, although another one was verified or [pinned](Self::pin_key) on this device.
+    pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
+        self.shared.uncompared.watch()
+    }
+
     /// The devices of a user, as a node shows them and the user has signed them. `None` if there are none yet.
     pub(super) async fn devices(&self, user: &Handle) -> Result<Option<Devices>, Error> {
         let answer = self.client.device_list(user).await?;
@@ -69,23 +108,39 @@ impl<P: Platform> Sealer<P> {
             let person = person.confirm(self.shared.history.load(Ordering::Relaxed));
             devices.exclude_ended(&person);
             if before != Some(&person) {
-                changed.push((&devices.user, person));
+                changed.push((&devices.user, person, is_replaced));
             }
         }
         if changed.is_empty() {
             return Ok(());
         }
 
-        self.change(|records| {
-            for (user, person) in changed {
+        let uncompared = self.change(|records| {
+            let mut uncompared = Vec::new();
+            for (user, person, is_replaced) in changed {
+                let is_new_key = known.get(user).is_none_or(|before| before.fingerprint != person.fingerprint);
+                if is_new_key
+                    && let Some(earlier) = compared(records, user)?
+                    && earlier.fingerprint != person.fingerprint
+                {
+                    if !is_replaced {
+                        return Err(not_as_compared(user));
+                    }
+                    records.put(&compared_place(user), &earlier);
+                    uncompared.push(user.clone());
+                }
                 // A record that another program has changed meanwhile may be newer, so it is not overwritten.
                 if Acquaintance::load(records, user)?.as_ref() == known.get(user) {
                     person.save(records, user);
                 }
             }
-            Ok(())
-        })
-        .await
+            Ok(uncompared)
+        });
+        for user in uncompared.await? {
+            tracing::warn!(%user, "encrypting for a key that has replaced the compared one; see `unibusctl device verify`");
+            self.shared.uncompared.emit(user);
+        }
+        Ok(())
     }
 
     /// Records a change of a user's key, unless the admin's signature is by another key than this device knows the
@@ -139,10 +194,15 @@ impl<P: Platform> Sealer<P> {
         Ok(ReplacedKey::read(self.client.cluster_id(), &user))
     }
 
-    /// The user as this device knows them; `None` if it never met them.
+    /// The user as this device knows them; `None` if it never met them. A key that was verified or
+    /// [pinned](Self::pin_key) outweighs one that the device has only met in a room.
     pub async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
-        let stored = self.read(|records| Acquaintance::load(records, user)).await?;
-        Ok(stored.or_else(|| self.shared.trust.user(user)))
+        let stored = self.read(|records| {
+            let met = Acquaintance::load(records, user)?;
+            let differs = |key: &Acquaintance| met.as_ref().is_none_or(|met| met.fingerprint != key.fingerprint);
+            Ok(compared(records, user)?.filter(differs).or(met))
+        });
+        Ok(stored.await?.or_else(|| self.shared.trust.user(user)))
     }
 
     /// Trusts a user's key from now on because one of the user's devices was compared: `device` is the id that the

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Room, RoomPolicy};
+use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
 
+use super::plaintext::former_place;
 use super::signed::{self, signed_place};
 use super::{Purpose, Sealer, State, rosters};
 use crate::e2e::Trust;
@@ -96,6 +97,34 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
+    /// Returns whether the key store or the trust file pins a room under this subject.
+    pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
+        let stored = self.read(|records| {
+            let encrypted = records.get::<String>(&room_place(subject.as_str()))?;
+            Ok(encrypted.or(records.get(&signed_place(subject.as_str()))?))
+        });
+        Ok(stored.await?.is_some() || self.shared.trust.room(subject).is_some())
+    }
+
+    /// Looks up a room and its members, ordered by handle. The policy and the members of an encrypted or signed room
+    /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
+    pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
+        let room = self.client.room(subject).await?;
+        let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
+        let mut state = State::default();
+        let encrypted = match Box::pin(self.verify_room(&mut state, subject, &room, Purpose::Read)).await {
+            // Plaintext rooms work without a key store.
+            Err(error) if error.situation == Situation::KeyStore && !is_protected => None,
+            verified => verified?,
+        };
+
+        let Some(id) = encrypted.or(state.signed.subjects.get(subject.as_str()).copied()) else {
+            return Ok((room, self.client.members(subject).await?));
+        };
+        let roster = &state.rosters[&id];
+        Ok((Room { policy: Some(roster.policy()), ..room }, roster.member_list()))
+    }
+
     /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a room
     /// would block its subject, because nobody else could remove it.
     pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
@@ -167,9 +196,13 @@ impl<P: Platform> Sealer<P> {
         Ok(is_replaced)
     }
 
-    /// Forgets that a subject stands for a room.
+    /// Forgets that a subject stands for a room, but not that the room was encrypted.
     pub(super) async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<(), Error> {
         self.change(|records| {
+            if records.get::<String>(&room_place(subject))? == Some(room.to_string()) {
+                let lineage = rosters::lineage(records, room)?.unwrap_or_default();
+                records.put(&former_place(subject), &lineage);
+            }
             // Another program of this device may have pinned the successor already.
             for place in [room_place(subject), signed_place(subject)] {
                 if records.get::<String>(&place)? == Some(room.to_string()) {

@@ -10,19 +10,21 @@ use unibus_proto::v1::{QuotaChange, Right};
 
 use super::file::GrantedRight;
 use super::plan::Change;
+use crate::commands::people::user::pin_key;
 use crate::commands::rooms::member;
 use crate::commands::state::state_of;
 use crate::exit::{Failure, Result};
-use crate::output::{bytes, count};
+use crate::output::{Output, bytes, count};
 use crate::session::During;
 
 /// Makes a change.
-pub async fn make(client: &Client, change: &Change) -> Result<()> {
+pub async fn make(client: &Client, change: &Change, out: Output) -> Result<()> {
     let step = change.to_string();
     let done = match change {
         Change::AddUser { user, key, role } => {
             let card = PublicCard { handle: of(user)?, user_key: *key };
-            client.add_user(&card, (*role).into()).await.map(drop)
+            client.add_user(&card, (*role).into()).await.during(step)?;
+            return pin_key(client, &card, out).await;
         }
         Change::SetRole { user, role } => client.set_user_role(&of(user)?, (*role).into()).await.map(drop),
         Change::Reinstate { user } => client.reinstate_user(&of(user)?).await.map(drop),

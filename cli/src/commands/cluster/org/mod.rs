@@ -103,7 +103,7 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
     for change in &plan.changes {
         let made = match &mut rehearsal {
             Some(rehearsal) => rehearsal.make(change).map_err(Failure::local),
-            None => apply::make(&client, change).await,
+            None => apply::make(&client, change, out).await,
         };
         if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {

@@ -17,7 +17,7 @@ use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, UserRole, delivery};
 
 use crate::args::{AgentCommand, Global};
 use crate::commands::people::identity::{fill, refused};
-use crate::commands::people::trust;
+use crate::commands::people::{trust, user};
 use crate::envelope::{INBOX, Place};
 use crate::exit::{Failure, Result};
 use crate::output::Output;
@@ -55,6 +55,7 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
     }
     let identity = identity(name, &client.identity().handle, &path)?;
     let is_new = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?.created;
+    user::pin_key(client, &identity.public_card(), out).await?;
     if is_new && trust_path(&path).exists() {
         // It pins the keys of another cluster.
         let earlier = trust_path(&path).with_extension("trust.earlier");
@@ -64,9 +65,9 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
             earlier.display()
         ));
     }
-    let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, name, plaintext, &step, out)).await?;
-
     let agent = client.as_user(identity);
+    let is_encrypted = Box::pin(rooms::make(&bus(client.clone())?, &agent, plaintext, &step, out)).await?;
+
     let consumer = INBOX.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
@@ -82,7 +83,10 @@ async fn new(session: &Session, name: &Handle, dir: &Path, plaintext: bool, out:
     let trust_file = match trust_path(&path) {
         // An earlier run has written it.
         earlier if earlier.exists() => Some(earlier.display().to_string()),
-        _ => trust::write_beside(&path, trust::of_new_user(client, agent, Vec::new()).await, out),
+        _ => {
+            let rooms = Place::ALL.into_iter().flat_map(|place| place.of_user(name)).collect();
+            trust::write_beside(&path, trust::of_new_user(client, agent, rooms).await, out)
+        }
     };
     let file = path.display().to_string();
     let value = || {

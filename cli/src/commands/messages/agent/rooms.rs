@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use unibus_client::{Client, ErrorCode, RoomSettings, Unibus};
-use unibus_proto::id::Handle;
+use unibus_client::{Client, ErrorCode, RoomCreation, RoomSettings, Unibus};
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -38,12 +38,12 @@ pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Res
 
 /// Creates the rooms that an agent lacks, and lets it and other users in. Returns whether its inbox is encrypted: an
 /// inbox that exists stays as it is, and decides on the other rooms.
-pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &str, out: Output) -> Result<bool> {
+pub async fn make(bus: &Unibus, as_agent: &Client, wants_plaintext: bool, step: &str, out: Output) -> Result<bool> {
+    let agent = &as_agent.identity().handle;
     let mut encrypt = !wants_plaintext;
-    grant(bus, agent, step).await?;
     for place in Place::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
-        let room = create(bus, agent, (place, &subject), encrypt, step).await?;
+        let room = create(bus, as_agent, (place, &subject), encrypt, step).await?;
         if place == Place::In {
             encrypt = is_encrypted(&room);
         }
@@ -51,16 +51,20 @@ pub async fn make(bus: &Unibus, agent: &Handle, wants_plaintext: bool, step: &st
             add(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
         }
     }
+    // The grants come after the checks, so that they open no inbox of a third user.
+    grant(bus, agent, step).await?;
     share_announcements(bus, agent, step, out).await?;
     Ok(encrypt)
 }
 
 /// Creates a room, or returns the one that an earlier run has created.
-async fn create(bus: &Unibus, agent: &Handle, room: (Place, &Subject), encrypt: bool, step: &str) -> Result<Room> {
+async fn create(bus: &Unibus, as_agent: &Client, room: (Place, &Subject), encrypt: bool, step: &str) -> Result<Room> {
     let (place, subject) = room;
+    let agent = &as_agent.identity().handle;
     match bus.room(subject.as_str()).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => {}
-        found => return found.during(step),
+        Err(error) => return Err(error).during(step),
+        Ok(_) => return existing(bus, as_agent, subject, step).await,
     }
 
     let share_history = encrypt && place == Place::Out;
@@ -70,14 +74,54 @@ async fn create(bus: &Unibus, agent: &Handle, room: (Place, &Subject), encrypt: 
         false => RoomSettings::new(policy),
     };
     match bus.client().create_room_with(subject, settings).await {
-        // Another admin has made the agent, and the caller has no right in this room.
-        Err(error) if error.code == ErrorCode::AlreadyExists && place != Place::In => Ok(Room::default()),
+        // The caller has no right in this room.
+        Err(error) if error.code == ErrorCode::AlreadyExists => existing(bus, as_agent, subject, step).await,
         Err(error) if error.code == ErrorCode::VersionSkew && encrypt => Err(error).during(step).map_err(|failure| {
             failure.remedy(format!(
                 "upgrade all nodes, or let them read its tasks: unibusctl agent new {agent} --plaintext"
             ))
         }),
         made => Ok(made.during(step)?.room),
+    }
+}
+
+/// Returns an existing room if the caller, the agent or its owner has created it. A third user could read the tasks.
+async fn existing(bus: &Unibus, as_agent: &Client, subject: &Subject, step: &str) -> Result<Room> {
+    let mut found = look_up(bus.client(), subject, step).await?;
+    if found.is_none() {
+        // The owner's rooms may be hidden from another admin, who then has no role in them.
+        found = look_up(as_agent, subject, step)
+            .await?
+            .map(|(room, creation)| (Room { own_role: RoomRole::Unspecified.into(), ..room }, creation));
+    }
+
+    let agent = as_agent.identity();
+    let entitled = [Some(&bus.identity().handle), Some(&agent.handle), agent.owner.as_ref()];
+    let creator = match found {
+        Some((room, creation)) if entitled.contains(&Some(&creation.creator)) => return Ok(room),
+        Some((_, creation)) => creation.creator.to_string(),
+        None => "another user".into(),
+    };
+    let message = format!(
+        "{step}: found a room {subject} that {creator} created, expected one by you, the agent or its owner. The agent's \
+         user exists, but was not added to that room"
+    );
+    Err(Failure::of_code(ErrorCode::AlreadyExists, message).partly().remedy(format!(
+        "choose another name, or have the room's admin run `unibusctl room remove {subject}` and repeat this command; \
+         `unibusctl room info {subject}` describes the room"
+    )))
+}
+
+/// A room with its creation; `None` if the user may not see both.
+async fn look_up(client: &Client, subject: &Subject, step: &str) -> Result<Option<(Room, RoomCreation)>> {
+    let room = match client.room(subject).await {
+        Err(error) if error.code == ErrorCode::RoomNotFound => return Ok(None),
+        room => room.during(step)?,
+    };
+    let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))?;
+    match client.room_creation(subject, id).await {
+        Err(error) if error.code == ErrorCode::RoomNotFound => Ok(None),
+        creation => Ok(Some((room, creation.during(step)?))),
     }
 }
 

@@ -61,8 +61,7 @@ pub(super) const REMOVE: Action = Action {
 
 pub(super) async fn members(page: Page) -> Result<View> {
     let subject = page.subject()?;
-    let client = page.client();
-    let found = tokio::try_join!(client.room(&subject), client.members(&subject));
+    let found = page.bus().keys().room_with_members(&subject).await;
     let (room, members) = found.during(format!("members of room {subject}"))?;
     let (shown, pager) = paged(&page, &members, PAGE_SIZE)?;
 
