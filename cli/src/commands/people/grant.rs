@@ -123,7 +123,8 @@ pub async fn check(
     let word = name(right.into());
     let during = format!("may {} {word} {subject}", user.map_or("I", Handle::as_str));
     let answer = client.check_access(user, right.into(), subject).await.during(during)?;
-    if answer.allowed || right == RightArg::Manage {
+    // The rule about a replaced key includes its remedy.
+    if answer.allowed || right == RightArg::Manage || answer.rule.contains("has another key") {
         return Ok((answer, None));
     }
     let who = user.map_or("USER", Handle::as_str);
