@@ -97,6 +97,7 @@ impl World {
         let subject = self.own_room(&bus, protection, Keeping::UntilDone).await?;
         let name = subject.as_str();
         self.change_quota(QuotaChange::room(&filter(name), QUEUE_BYTES)).await?;
+        sleep(NOTICE).await;
         let site = &self.site;
         let terms = ConsumerSettings { ack_wait_ms: 2_000, unacked_max: 1, ..ConsumerSettings::default() };
         site.insist(async || bus.change_consumer(&subject, "work", terms, Some(Start::Earliest), false).await).await?;
