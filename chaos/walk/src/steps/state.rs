@@ -72,7 +72,14 @@ impl World {
             return self.attempt(place, false, list).await;
         }
 
-        let snapshot = self.site.insist(list).await?;
+        let mut snapshot = self.site.insist(list).await?;
+        let has_older =
+            snapshot.entries.iter().any(|entry| entry.value().is_err_and(|it| it.refusal == Refusal::Rollback));
+        if has_older && self.restores > 0 {
+            // The manual asks for this step on a device that has seen a value which the restore has lost.
+            state.clone()?.accept_older().await?;
+            snapshot = self.site.insist(list).await?;
+        }
         let mut found = BTreeMap::new();
         for entry in &snapshot.entries {
             let value = entry.value();
