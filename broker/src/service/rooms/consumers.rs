@@ -80,7 +80,9 @@ pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, Co
 
 impl Asked {
     fn reference(&self) -> Option<ConsumerRef> {
-        let (room_id, user, name) = (self.permit.room.to_bytes(), self.user.to_string(), self.name.to_string());
+        let room_id = self.permit.room.to_bytes();
+        let user = self.user.to_string();
+        let name = self.name.to_string();
         Some(ConsumerRef { room_id, user, name })
     }
 

@@ -85,7 +85,8 @@ impl<E: Env> Service<E> {
 
     /// The first entry stored at or after a log time: log time never decreases along a timeline.
     pub(in crate::service) async fn first_at(&self, permit: &Permit, time_ms: u64) -> Outcome<u64> {
-        let (mut low, mut high) = (permit.row.floor, permit.row.next_sequence);
+        let mut low = permit.row.floor;
+        let mut high = permit.row.next_sequence;
         while low < high {
             let middle = low + (high - low) / 2;
             match self.read_timeline(permit.shard, permit.room, middle, 1, 1).await {
