@@ -72,6 +72,8 @@ fn a_healed_node_is_managed_under_its_name() {
     let mut cluster = Cluster::form("127.0.0.1");
     assert_eq!(cluster.rows("n3")[0]["spares"], 1);
     cluster.running.remove("n3");
+    let half_wiped = "rm -r n3/wal && UNIBUS_NODE_DATA_DIR=$PWD/n3 unibus-node run --bundle nodes.bundle --name n3";
+    assert!(cluster.home.fails(half_wiped, &[1]).contains("with an empty directory or volume"));
     cluster.home.ok("rm -r n3 && cp -r plan stale");
     cluster.start("n3", "127.0.0.1");
     until("the old id has left", || cluster.rows("n3")[0]["state"] == "removed");
@@ -203,6 +205,8 @@ fn a_backup_is_restored_into_the_blank_directories_of_waiting_nodes() {
     home.ok("for name in n1 n2 n3; do tar -cf $name.tar -C new/$name/restored .; done");
     assert!(home.fails(&fill("cat n2.tar", "n1"), &[1]).contains("the archive holds node 8"));
     assert!(home.fails(&fill("head -c 512 n1.tar", "n1"), &[1]).contains("cut off"));
+    let left_over = "find new/n1/restored -exec touch -t 202001010000 {} + && tar -cC new/n1/restored .";
+    assert!(home.fails(&fill(left_over, "n1"), &[1]).contains("hours old, expected less than 24"));
     for name in ["n1", "n2", "n3"] {
         home.ok(&fill(&format!("cat {name}.tar"), name));
     }

@@ -7,6 +7,7 @@ use unibus_proto::files::{Exposure, holds_secret};
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::text;
 use unibus_raft_store::Identity;
+use unibus_raft_store::identity::IdentityError;
 
 use crate::cluster::healing::{FirstAdmin, Provisions};
 use crate::env::OfflineEnv;
@@ -132,7 +133,14 @@ impl Roster {
 /// The identity that is written in a data directory; `None` if it is blank.
 pub(super) async fn stored_identity(data_dir: &Path) -> Result<Option<Identity>, String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
-    Identity::load(&env, data_dir).await.map_err(|error| error.to_string())
+    Identity::load(&env, data_dir).await.map_err(|error| match error {
+        IdentityError::WithoutWal { node, .. } => format!(
+            "data directory {}: it has an identity (node {node}) but no write-ahead log, expected both; if the other \
+             nodes are running, start this one with an empty directory or volume, and it rejoins as a spare",
+            data_dir.display()
+        ),
+        error => error.to_string(),
+    })
 }
 
 /// The node id that was `found` in `data_dir`, if the directory is of the bundle's cluster.

@@ -8,6 +8,7 @@ use std::path::{Component, Path};
 
 use rustix::fs::FlockOperation;
 use unibus_raft_store::Identity;
+use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::identity::LOCK;
 
 use crate::env::OfflineEnv;
@@ -20,6 +21,9 @@ const UNPACKING: &str = "fill.unpacking";
 const UNPACKED: &str = "fill.unpacked";
 /// Size of a block of a tar archive. Two blocks of zeros end the archive.
 const BLOCK_BYTES: usize = 512;
+/// Greatest age of restored data. A blank node cannot know whether it has run from that data before, and old data is
+/// most likely left over from a restore that was completed.
+const AGE_MAX_HOURS: u64 = 24;
 
 /// Fills the node's data directory from a tar archive; `-` is standard input.
 pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
@@ -83,7 +87,7 @@ async fn stage(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> 
         true => unpack(io::stdin().lock(), to),
         false => File::open(archive).and_then(|file| unpack(file, to)),
     };
-    unpacked.map_err(|error| format!("unpack the archive: {error}; expected {expected}"))?;
+    let written_s = unpacked.map_err(|error| format!("unpack the archive: {error}; expected {expected}"))?;
     let found = Identity::load(env, to).await.ok().flatten();
     let found = found.ok_or_else(|| format!("the archive holds no data directory, expected {expected}"))?;
     if (found.cluster, found.node) != (node.plan.cluster, node.node) {
@@ -91,6 +95,14 @@ async fn stage(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> 
             "the archive holds node {} of cluster {}, but in the bundle, {} is node {} of cluster {}; deploy the \
              bundle that `restore` wrote, and pass {expected}",
             found.node, found.cluster, node.name, node.node, node.plan.cluster
+        ));
+    }
+    let age_hours = (env.clock().now_ms() / 1000).saturating_sub(written_s) / 3600;
+    if age_hours >= AGE_MAX_HOURS {
+        return Err(format!(
+            "the archive's files are {age_hours} hours old, expected less than {AGE_MAX_HOURS}; they would undo what the \
+             cluster has stored since. If a node still has its data, start this node blank and follow its log. \
+             Otherwise run `unibus-node restore` on the newest backup again"
         ));
     }
 
@@ -101,12 +113,13 @@ async fn stage(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> 
     }
 }
 
-/// Writes the archive's files and folders durably.
-fn unpack(from: impl Read, to: &Path) -> io::Result<()> {
+/// Writes the archive's files and folders durably. Returns the time of its newest file, in seconds since the Unix epoch.
+fn unpack(from: impl Read, to: &Path) -> io::Result<u64> {
     // The library's errors quote the input, which may be a secret that was passed by mistake.
     let damaged = || io::Error::other("it is cut off, compressed or not a tar archive");
     create_dir(to).map_err(io::Error::other)?;
     let mut archive = tar::Archive::new(from);
+    let mut written_s = 0;
     for entry in archive.entries().map_err(|_| damaged())? {
         let mut entry = entry.map_err(|_| damaged())?;
         let name = entry.path()?.into_owned();
@@ -124,6 +137,7 @@ fn unpack(from: impl Read, to: &Path) -> io::Result<()> {
             create_dir(&path).map_err(io::Error::other)?;
             continue;
         }
+        written_s = written_s.max(entry.header().mtime().map_err(|_| damaged())?);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         if io::copy(&mut entry, &mut file)? != entry.size() {
             return Err(damaged());
@@ -134,7 +148,8 @@ fn unpack(from: impl Read, to: &Path) -> io::Result<()> {
     let mut rest = archive.into_inner();
     rest.read_exact(&mut [0; BLOCK_BYTES]).map_err(|_| damaged())?;
     io::copy(&mut rest, &mut io::sink())?;
-    sync_tree(to)
+    sync_tree(to)?;
+    Ok(written_s)
 }
 
 fn sync_tree(path: &Path) -> io::Result<()> {
