@@ -30,8 +30,8 @@ pub enum AgentCommand {
         /// Directory for the agent's identity file and trust file
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
-        /// Turn off end-to-end encryption, so that the nodes can read the agent's tasks. Programs on plain gRPC and
-        /// clients of version 0.1 can send tasks only to such an agent
+        /// Turn off end-to-end encryption, so that the nodes can read the agent's tasks. Programs on plain gRPC can
+        /// send tasks only to such an agent
         #[arg(long)]
         plaintext: bool,
     },

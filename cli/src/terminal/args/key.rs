@@ -18,9 +18,9 @@ pub enum KeyCommand {
     Backup(KeyBackupCommand),
     /// Lets another of your devices read the earlier messages of your rooms with keyrings
     ///
-    /// `device add` already shares your keyrings with the new device. Use this command if `device add` was interrupted,
-    /// or was run with unibusctl 0.1.0. You can run it on any of your devices that reads the messages. The keys of
-    /// forward-secret rooms are not shared; they are in your key backup.
+    /// `device add` already shares your keyrings with the new device. Use this command if `device add` was interrupted.
+    /// You can run it on any of your devices that reads the messages. The keys of forward-secret rooms are not shared;
+    /// they are in your key backup.
     #[command(
         before_help = "Examples:\n  unibusctl key share 5ba1",
         after_help = "Next: unibusctl sub SUBJECT --from earliest   # on the other device"
