@@ -43,6 +43,10 @@ class Bucket:
         return backup
 
     def check(self) -> None:
+        self.expect_failure(service("backup", self._command.replace("s3:", "")))
+        assert not Path("unibus-backups").exists(), "a backup has gone to a local folder"
+        self.expect_failure(service("backup", self._command.replace("unibus-backups", "misspelt")))
+
         backup = self._begin_slow_upload()
         backup.kill()
         self.expect_failure(backup)

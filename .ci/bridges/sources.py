@@ -240,6 +240,14 @@ class JetStream(Source):
         self.drain()
         assert self.origins[b"after the replay"] == {"subject": self.SUBJECT, "headers": {"Status": "paid"}}
 
+        # This message looks like a heartbeat of the server.
+        headers = {"Status": "100", "Description": "Continue"}
+        self._call(lambda streams: streams.publish(self.SUBJECT, b"", headers=headers))
+        self.acknowledged.append(b"")
+        self.send_numbered(1)
+        self.drain()
+        assert self.origins[b""] == {"subject": self.SUBJECT, "headers": headers}
+
         # A new stream uses the same sequences for other messages.
         self._call(lambda streams: streams.delete_stream("ORDERS"))
         self._create_stream()
@@ -306,6 +314,18 @@ class Outbox(Source):
             self.bridge.kill()
         assert self._rows() == 1
         self._await_empty_table()
+
+        # Another row takes the position of the row that the bridge is about to delete.
+        self.bridge.kill()
+        shell("psql -c 'TRUNCATE outbox RESTART IDENTITY'")
+        self.send_numbered(1)
+        with psycopg.connect() as blocker:
+            blocker.execute("LOCK outbox IN SHARE MODE")
+            self.drain()
+            blocker.execute("TRUNCATE outbox RESTART IDENTITY")
+            blocker.execute(self.INSERT, [b"same position"])
+        self.acknowledged.append(b"same position")
+        self.drain()
 
     def _rows(self) -> int:
         return int(shell("psql -Atc 'SELECT count(*) FROM outbox'"))

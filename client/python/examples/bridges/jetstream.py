@@ -14,16 +14,18 @@ import unibus
 async def main(stream: str, subject: str) -> None:
     async with unibus.connect() as bus:
         room = await bus.room(subject)
-        source = await nats.connect(os.environ["NATS_URL"], allow_reconnect=False)
-        # With one unacknowledged message at a time, no message overtakes one that is delivered again.
-        config = ConsumerConfig(max_ack_pending=1, ack_wait=5)
+        user, password = os.environ.get("NATS_USER"), os.environ.get("NATS_PASSWORD")
+        source = await nats.connect(os.environ["NATS_URL"], user=user, password=password, allow_reconnect=False)
         name = "unibus-" + subject.replace(".", "-")
-        consumer = await source.jetstream().subscribe("", stream=stream, durable=name, config=config, manual_ack=True)
+        inbox = await source.subscribe(source.new_inbox())
+        # With one unacknowledged message at a time, no message overtakes one that is delivered again.
+        config = ConsumerConfig(durable_name=name, deliver_subject=inbox.subject, max_ack_pending=1, ack_wait=5)
+        await source.jetstream().add_consumer(stream, config)
         while True:
             try:
-                message = await consumer.next_msg(timeout=5)
+                message = await inbox.next_msg(timeout=5)
             except asyncio.TimeoutError:
-                await consumer.consumer_info()  # raises if the consumer or the connection is gone
+                await source.jetstream().consumer_info(stream, name)  # raises if the consumer or the connection is gone
                 continue
             stored = message.metadata
             id = f"{stream}/{stored.sequence.stream}/{stored.timestamp.timestamp()}"

@@ -21,6 +21,8 @@ import unibus
 
 COMMAND_LIFETIME_SECONDS = 300
 SESSION_NEVER_EXPIRES = 0xFFFFFFFF
+# The fixed header (at most 5), the topic's length (2), the packet id (2) and the expiry property (6).
+PUBLISH_OVERHEAD_BYTES = 15
 
 
 class Broker:
@@ -30,6 +32,7 @@ class Broker:
         self.messages: asyncio.Queue[MQTTMessage] = asyncio.Queue()
         self.answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
         self.disconnected = asyncio.Event()
+        self.packet_bytes_max = sys.maxsize
 
         # After a reconnect, the packet id of a queued message could acknowledge another message.
         self.client = Client(
@@ -42,13 +45,17 @@ class Broker:
         ) -> None:
             post(self.answers.put_nowait, code[0] if isinstance(code, list) else code)
 
+        def connect(_client: Client, _data: None, _flags: object, code: ReasonCode, limits: Properties | None) -> None:
+            self.packet_bytes_max = getattr(limits, "MaximumPacketSize", sys.maxsize)
+            post(self.answers.put_nowait, code)
+
         def receive(_client: Client, _data: None, message: MQTTMessage) -> None:
             post(self.messages.put_nowait, message)
 
         def disconnect(*_: object) -> None:
             post(self.disconnected.set)
 
-        self.client.on_connect = answer
+        self.client.on_connect = connect
         self.client.on_subscribe = answer
         self.client.on_publish = answer
         self.client.on_message = receive
@@ -92,10 +99,13 @@ async def copy_commands(broker: Broker, room: unibus.Room, topics: tuple[str, ..
         line, _, payload = job.body.partition(b"\n")
         try:
             topic = json.loads(line)["topic"]
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             raise unibus.DeadLetter("the first line is not JSON with a topic") from None
         if topic not in topics:
             raise unibus.DeadLetter("the topic is not listed")
+        # The broker would end the connection at every delivery of this command.
+        if PUBLISH_OVERHEAD_BYTES + len(topic.encode()) + len(payload) > broker.packet_bytes_max:
+            raise unibus.DeadLetter("the command is too large for the MQTT broker")
         seconds_left = int(job.time.timestamp() + COMMAND_LIFETIME_SECONDS - time.time())
         if seconds_left <= 0:
             raise unibus.DeadLetter("the command is too old")

@@ -16,7 +16,7 @@ async def main(subject: str) -> None:
             rows = await database.execute("SELECT position, id::text, payload FROM outbox ORDER BY position LIMIT 100")
             async for position, id, payload in rows:
                 await store(room, {"id": id}, payload, id)
-                await database.execute("DELETE FROM outbox WHERE position = %s", [position])
+                await database.execute("DELETE FROM outbox WHERE position = %s AND id = %s", [position, id])
             if rows.rowcount == 0:
                 await asyncio.sleep(0.2)
 
