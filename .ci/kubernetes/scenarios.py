@@ -192,6 +192,10 @@ class Kubernetes:
             refused(f"{template} --set {value}", value.partition("=")[0])
         refused(f"{template} --set gate.enabled=true", "gate.secret")
         refused("helm upgrade unibus ./unibus -f values.yaml --set recover.node=unibus-0", "recover.node")
+        refused(f"{template} --set recover.node=other-0", "recover.node")
+        refused(f"{template} --set image.repository=unibus:1", "image.repository")
+        for name in ("my.bus", "1bus", "a" * 53):
+            refused(f"helm template {name} ./unibus -f values.yaml", "release name")
         others = (
             "antiAffinity.required=false,storage.className=fast,user=null,env.UNIBUS_NODE_LOG=debug,"
             "podAnnotations.a=b,nodeSelector.a=b,tolerations[0].operator=Exists,image.pullSecrets[0].name=a"

@@ -30,8 +30,11 @@ imagePullSecrets: {{ toJson . }}
 
 {{/* The fields that all containers share. */}}
 {{- define "unibus.container" -}}
+{{- if contains ":" (base .Values.image.repository) }}
+{{- fail "image.repository: move the tag or digest to image.tag" }}
+{{- end }}
 {{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
-image: "{{ .Values.image.repository }}:{{ required "image.tag: set it, or use the chart of a release" $tag }}"
+image: "{{ .Values.image.repository }}{{ if not (hasPrefix "@" $tag) }}:{{ end }}{{ required "image.tag: set it, or use the chart of a release" $tag }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -46,7 +49,9 @@ securityContext:
 # Some drivers open a volume's root to all users, so the node makes a private folder in it.
 - {name: UNIBUS_NODE_DATA_DIR, value: /volume/data}
 {{- if .Values.metrics.tokenSecret }}
+{{- if not (hasKey (.Values.env | default dict) "UNIBUS_NODE_LISTEN_ADMIN") }}
 - {name: UNIBUS_NODE_LISTEN_ADMIN, value: "0.0.0.0:7402"}
+{{- end }}
 - {name: UNIBUS_NODE_ADMIN_TOKEN_FILE, value: /etc/unibus/metrics.token}
 {{- end }}
 {{- range $name, $value := .Values.env }}

@@ -51,6 +51,9 @@ spec:
             - {name: UNIBUS_CREDENTIALS_FILE, value: /etc/unibus/gate.credentials}
             - {name: XDG_DATA_HOME, value: /volume}
             {{- range $name, $value := .Values.gate.env }}
+            {{- if has $name (list "UNIBUS_CREDENTIALS_FILE" "XDG_DATA_HOME") }}
+            {{- fail (printf "gate.env.%s: the chart sets this variable; remove it" $name) }}
+            {{- end }}
             - {name: {{ quote $name }}, value: {{ quote $value }}}
             {{- end }}
           ports:

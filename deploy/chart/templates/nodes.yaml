@@ -1,3 +1,7 @@
+{{- /* The name must suit a Service, and leave 11 of a label's 63 characters for the hash of the pods' revision. */ -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" .Release.Name) }}
+{{- fail (printf "release name %q: use at most 52 lowercase letters, digits and hyphens, beginning with a letter" .Release.Name) }}
+{{- end }}
 {{- $labels := include "unibus.labels" (list . "node") -}}
 apiVersion: v1
 kind: Service

@@ -2,6 +2,9 @@
 {{- if .Release.IsUpgrade }}
 {{- fail "recover.node: a release must not keep this value; use it with `helm template --show-only templates/recover.yaml`" }}
 {{- end }}
+{{- if not (regexMatch (printf "^%s-[0-9]+$" .Release.Name) .Values.recover.node) }}
+{{- fail (printf "recover.node: found %q, expected a pod of this release, such as %s-0" .Values.recover.node .Release.Name) }}
+{{- end }}
 {{- $labels := include "unibus.labels" (list . "recover") -}}
 apiVersion: v1
 kind: Pod
