@@ -234,8 +234,18 @@ class JetStream(Source):
         self._call(write)
 
     def check_traps(self) -> None:
+        # A room whose subject differs only in punctuation gets the messages that the first bridge has acknowledged.
+        setup, command, trial, output = (
+            block.replace("nats.orders", "nats-orders").replace("nats-bridge", "second-bridge")
+            for block in blocks("From NATS JetStream")
+        )
+        shell(setup)
+        second_bridge = service("second-bridge", command)
+        expect_output(trial, output)
+        second_bridge.kill()
+
         # A new consumer delivers the whole stream again, and the room must recognise every message.
-        self._call(lambda streams: streams.delete_consumer("ORDERS", "unibus-nats-orders"))
+        self._call(lambda streams: streams.delete_consumer("ORDERS", "unibus-nats~orders"))
         self.send([b"after the replay"])
         self.drain()
         assert self.origins[b"after the replay"] == {"subject": self.SUBJECT, "headers": {"Status": "paid"}}
@@ -266,7 +276,8 @@ class Outbox(Source):
         Path("pg").mkdir()
         if user:
             shutil.chown("pg", user)
-        shell('initdb --no-sync -U shop -A scram-sha-256 --pwfile <(echo "$PGPASSWORD") pg', user)
+        # Without a locale, the encoding is SQL_ASCII, for which psycopg returns text as bytes.
+        shell('initdb --no-sync --no-locale -U shop -A scram-sha-256 --pwfile <(echo "$PGPASSWORD") pg', user)
         self.server = Process("postgres", "postgres -D pg -h 127.0.0.1 -k '' -c dynamic_shared_memory_type=mmap", user)
         cleanup.callback(self._stop_server)
         self.await_server()

@@ -16,7 +16,8 @@ async def main(stream: str, subject: str) -> None:
         room = await bus.room(subject)
         user, password = os.environ.get("NATS_USER"), os.environ.get("NATS_PASSWORD")
         source = await nats.connect(os.environ["NATS_URL"], user=user, password=password, allow_reconnect=False)
-        name = "unibus-" + subject.replace(".", "-")
+        # NATS forbids dots in this name. No subject contains a tilde, so each room has its own consumer.
+        name = "unibus-" + subject.replace(".", "~")
         inbox = await source.subscribe(source.new_inbox())
         # With one unacknowledged message at a time, no message overtakes one that is delivered again.
         config = ConsumerConfig(durable_name=name, deliver_subject=inbox.subject, max_ack_pending=1, ack_wait=5)

@@ -13,9 +13,9 @@ async def main(subject: str) -> None:
     async with unibus.connect() as bus, await psycopg.AsyncConnection.connect(autocommit=True) as database:
         room = await bus.room(subject)
         while True:
-            rows = await database.execute("SELECT position, id::text, payload FROM outbox ORDER BY position LIMIT 100")
+            rows = await database.execute("SELECT position, id, payload FROM outbox ORDER BY position LIMIT 100")
             async for position, id, payload in rows:
-                await store(room, {"id": id}, payload, id)
+                await store(room, {"id": str(id)}, payload, str(id))
                 await database.execute("DELETE FROM outbox WHERE position = %s AND id = %s", [position, id])
             if rows.rowcount == 0:
                 await asyncio.sleep(0.2)
