@@ -13,10 +13,11 @@ use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{
     AddNodeRequest, ListNodesResponse, MoveNodeRequest, NodeInfo, NodeState, RemoveNodeRequest, ReplaceNodeRequest,
 };
-use unibus_raft_store::env::Env;
+use unibus_raft_store::env::{Env, sleep};
 
 use crate::cluster::members::decide::{has_live_majority, join};
 use crate::cluster::members::{has_left, id_of, state};
+use crate::cluster::peer::exchange::SILENCE_MAX;
 use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -101,7 +102,11 @@ impl<E: Env> Service<E> {
         check::request_id(&request.request_id)?;
         self.shards().barrier(GroupId::META).await?;
         let row = self.find(what, &request.node)?;
-        self.check_quorum_without(id_of(&row))?;
+        if self.check_quorum_without(id_of(&row)).is_err() {
+            // A node that has just started or joined has not heard the others yet.
+            sleep::<E>(SILENCE_MAX).await;
+            self.check_quorum_without(id_of(&row))?;
+        }
         let node_id = id_of(&row).0;
         let remove =
             NodeRemove { request_id: request.request_id, node_id, actor: admin.actor(), origin: self.origin(admin) };
