@@ -125,15 +125,23 @@ impl<E: Env> Shards<E> {
     pub(super) fn examine(&self) {
         self.look_for_space();
         let waits = self.meta().disk_waits();
-        let is_ahead = |agreed| clock::is_ahead(self.inner.env.clock().now_ms(), agreed);
         let why = if waits >= DISK_WAITS_MAX {
             format!("its disk took {:.1} s for one write of the log", waits.as_secs_f64())
-        } else if self.agreed_ms(GroupId::META).ok().flatten().is_some_and(is_ahead) {
+        } else if self.is_clock_ahead() {
             "its wall clock is ahead of most others".to_string()
         } else {
             return;
         };
         self.inner.fitness.known().trouble = Some((now::<E>(), why));
+    }
+
+    /// The agreed time lags after a pause of this process, so a measured clock must confirm the difference.
+    fn is_clock_ahead(&self) -> bool {
+        let own_ms = self.inner.env.clock().now_ms();
+        let is_ahead = |other_ms| clock::is_ahead(own_ms, other_ms);
+        let peers = self.peers();
+        self.agreed_ms(GroupId::META).ok().flatten().is_some_and(is_ahead)
+            && peers.ids().into_iter().filter_map(|node| peers.measured_clock_of(node)).any(is_ahead)
     }
 
     /// The reason why this node would not lead `group` now. `urgent` means that the current leader serves nobody.

@@ -213,15 +213,19 @@ impl<E: Env> Shards<E> {
 
     /// The time that most voters' clocks agree on; `None` until most were heard since this node started.
     fn agreed_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
-        let clocks = self.clocks_ms(group)?;
+        let clocks = self.clocks_ms(group, Peers::clock_of)?;
         Ok(self.slot(group)?.clock.agree(self.since_boot(), clocks))
     }
 
     /// The clocks of a group's voters; `None` for one that was not heard recently.
-    fn clocks_ms(&self, group: GroupId) -> Result<Vec<Option<u64>>, Failure> {
+    fn clocks_ms(
+        &self,
+        group: GroupId,
+        read: fn(&Peers<E>, NodeId) -> Option<u64>,
+    ) -> Result<Vec<Option<u64>>, Failure> {
         let slot = self.slot(group)?;
         let own = Some(self.inner.env.clock().now_ms());
-        let of = |voter| if voter == self.node() { own } else { self.peers().clock_of(voter) };
+        let of = |voter| if voter == self.node() { own } else { read(self.peers(), voter) };
         Ok(match mutants::is("one-clock-decides") {
             true => vec![own],
             false => slot.group.status().voters.into_iter().map(of).collect(),

@@ -69,7 +69,7 @@ impl<E: Env> Shards<E> {
     /// The time to which schedules must go back because most clocks were set back; `None` if no schedule is ahead.
     fn rewind_to(&self, group: GroupId) -> Result<Option<u64>, Failure> {
         let replica = self.group(group)?;
-        let ceiling_ms = clock::ceiling(&self.clocks_ms(group)?);
+        let ceiling_ms = clock::ceiling(&self.clocks_ms(group, |peers, node| peers.measured_clock_of(node))?);
         Ok(ceiling_ms.filter(|ceiling_ms| replica.view(|machine| machine.has_schedules_ahead(*ceiling_ms))))
     }
 

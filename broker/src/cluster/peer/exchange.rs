@@ -74,6 +74,8 @@ struct Heard<E: Env> {
     distances: VecDeque<Duration>,
     /// The peer's wall clock.
     clock: Option<Reading>,
+    /// The last reading from a round trip. The peer's own requests may have waited for any time.
+    measured_clock: Option<Reading>,
     status: Option<NodeStatus>,
 }
 
@@ -135,6 +137,7 @@ impl<E: Env> Peers<E> {
             answered: None,
             distances: VecDeque::new(),
             clock: None,
+            measured_clock: None,
             status: None,
         };
         let peer = Arc::new(Peer { link, data_link, added: now::<E>(), heard: Mutex::new(heard) });
@@ -321,8 +324,18 @@ impl<E: Env> Peers<E> {
 
     /// A peer's current wall clock; `None` if it was not read recently, as it may have been set since.
     pub fn clock_of(&self, node: NodeId) -> Option<u64> {
-        let since_boot = self.inner.env.clock().since_boot();
         let clock = self.peer(node)?.heard().clock?;
+        self.carried(node, clock)
+    }
+
+    /// Like [`clock_of`](Self::clock_of), without readings that are too early if this process has stood still.
+    pub(crate) fn measured_clock_of(&self, node: NodeId) -> Option<u64> {
+        let clock = self.peer(node)?.heard().measured_clock?;
+        self.carried(node, clock)
+    }
+
+    fn carried(&self, node: NodeId, clock: Reading) -> Option<u64> {
+        let since_boot = self.inner.env.clock().since_boot();
         (clock.age(since_boot) <= self.silence_max(node)).then(|| clock.carried_to(since_boot))
     }
 
@@ -352,6 +365,7 @@ impl<E: Env> Peer<E> {
         if round_trip <= SILENCE_MAX {
             let ms = answer.now_ms.saturating_add(round_trip.as_millis() as u64 / 2);
             heard.clock = Some(Reading { ms, at: env.clock().since_boot() });
+            heard.measured_clock = heard.clock;
         }
         heard.status = answer.status;
     }
