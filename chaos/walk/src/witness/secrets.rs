@@ -34,7 +34,9 @@ impl Witness {
         // message only asks for a producer's next number.
         for message in request.messages.iter().filter(|message| !message.part && !message.body.is_empty()) {
             let sealed = SealedBody::decode(message.body.clone()).ok().filter(|sealed| sealed.session_id.len() == 32);
-            self.judge_content(sender, self.subject_in(&message.headers), &request.room_id, sealed.is_some())?;
+            let misled = || self.misled_subject(sender, &request.room_id).filter(|_| sealed.is_none());
+            let subject = self.subject_in(&message.headers).or_else(misled);
+            self.judge_content(sender, subject, &request.room_id, sealed.is_some())?;
             // A message of an earlier step may be sent again as it was sealed then.
             if let Some(sealed) = sealed.filter(|_| number_in(&message.headers) > Some(self.earlier_messages)) {
                 self.check_readers(sender, &sealed.keyring_id)?;
@@ -71,6 +73,16 @@ impl Witness {
 
     fn subject_in(&self, headers: &[Header]) -> Option<String> {
         Some(self.addressed.get(&number_in(headers)?)?.name().into())
+    }
+
+    /// The plaintext room that the sender has created for this step, if a node has given it the id of an encrypted one.
+    /// Messages for such a room have no number.
+    fn misled_subject(&self, sender: Sender, id: &Bytes) -> Option<String> {
+        self.rooms.get(id).filter(|room| room.policy.encrypt)?;
+        self.wishes_of(sender).find_map(|wish| match wish {
+            Wish::Create(subject, settings) if !settings.policy.encrypt => Some(subject.clone()),
+            _ => None,
+        })
     }
 
     /// Judges content that was meant for `subject`, if that is known, and is sent to the room `id`.
