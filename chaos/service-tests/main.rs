@@ -7,6 +7,7 @@ mod attention;
 mod audit;
 mod auth;
 mod authorization;
+mod clocks;
 mod cluster;
 mod consumers;
 mod enrollment;

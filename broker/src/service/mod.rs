@@ -242,8 +242,12 @@ impl<E: Env> Service<E> {
 
     /// The message that this node sends its peers each second.
     fn said(&self) -> Exchange {
-        let registry = Some(self.inner.parts.members.registry());
-        Exchange { now_ms: self.inner.parts.env.clock().now_ms(), status: Some(self.local_status()), registry }
+        Exchange {
+            now_ms: self.inner.parts.env.clock().now_ms(),
+            status: Some(self.local_status()),
+            agreed_ms: Some(self.shards().certain_ms(GroupId::META).unwrap_or(0)),
+            registry: Some(self.inner.parts.members.registry()),
+        }
     }
 
     fn node(&self) -> NodeId {

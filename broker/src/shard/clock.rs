@@ -2,8 +2,11 @@
 //! replicas decide alike.
 //!
 //! Log time never goes back, and it follows the time that most voters' clocks agree on: a single wrong clock, even
-//! the leader's, moves nothing. While fewer clocks are heard, the last agreed time is carried forward by the clock
-//! that nobody sets ([`since_boot`](unibus_raft_store::env::Clock::since_boot)).
+//! the leader's, moves nothing. The agreed time is carried forward by the clock that nobody sets
+//! ([`since_boot`](unibus_raft_store::env::Clock::since_boot)), and only a majority of all voters corrects it.
+//!
+//! A node is *certain* of the agreed time once a majority has confirmed it in both directions. Until then it takes the
+//! earliest possible time, because a later one could delete what the rooms hold.
 //!
 //! Log time can still be ahead of most clocks, if most were ahead earlier. It then advances more slowly than real
 //! time until they have caught up: deadlines still arrive, a little later.
@@ -33,19 +36,39 @@ pub struct LogClock(Mutex<Known>);
 struct Known {
     /// The time that most voters' clocks last agreed on.
     agreed: Option<Reading>,
+    /// False while `agreed` is only a lower bound.
+    is_certain: bool,
     /// Log time when it was last moved forward.
     log: Reading,
 }
 
 impl LogClock {
-    /// The latest time that a majority of the voters' known clocks has reached, carried forward to `now`. `None`
-    /// until a majority was heard since this node started.
+    /// The agreed time at `now`, corrected if a majority of the voters' clocks is before or after it. `None` until a
+    /// majority was heard since this node started.
     pub fn agree(&self, now: Duration, voters_ms: Vec<Option<u64>>) -> Option<u64> {
         let mut known = self.known();
-        if let Some(ms) = majority(voters_ms) {
+        let carried_ms = known.agreed.map(|agreed| agreed.carried_to(now));
+        let Some((latest_ms, earliest_ms)) = ceiling(&voters_ms).zip(majority(voters_ms)) else { return carried_ms };
+        let ms = carried_ms.filter(|_| known.is_certain).map_or(earliest_ms, |ms| ms.clamp(earliest_ms, latest_ms));
+        // Each new reading drops a fraction of a millisecond, so frequent ones would stop the time.
+        if Some(ms) != carried_ms {
             known.agreed = Some(Reading { ms, at: now });
         }
-        known.agreed.map(|agreed| agreed.carried_to(now))
+        known.is_certain |= latest_ms - earliest_ms <= DOUBT_MS;
+        Some(ms)
+    }
+
+    /// The agreed time at `now`, if this node is certain of it.
+    pub(super) fn certain(&self, now: Duration) -> Option<u64> {
+        let known = self.known();
+        known.agreed.filter(|_| known.is_certain).map(|agreed| agreed.carried_to(now))
+    }
+
+    /// Takes over the agreed time from a node or group that is certain of it.
+    pub(super) fn adopt(&self, now: Duration, agreed_ms: u64) {
+        let mut known = self.known();
+        known.agreed = Some(Reading { ms: agreed_ms, at: now });
+        known.is_certain = true;
     }
 
     /// Advances to the log time of an applied entry.
@@ -184,6 +207,20 @@ mod tests {
         assert_eq!(clock.agree(at(0), vec![Some(NOON + HOUR), None, None]), None, "one clock was never enough");
         assert_eq!(clock.agree(at(1_000), vec![Some(NOON + HOUR), Some(NOON), None]), Some(NOON));
         assert_eq!(clock.agree(at(61_000), vec![Some(NOON + HOUR), None, None]), Some(NOON + 60_000));
+    }
+
+    #[test]
+    fn one_of_two_clocks_does_not_move_a_certain_time_however_often_it_is_read() {
+        for wrong in [NOON - HOUR, NOON + HOUR] {
+            let clock = LogClock::default();
+            clock.agree(at(0), vec![Some(NOON); 3]);
+            for micros in (0..1_000_000).step_by(300) {
+                let ms = micros / 1_000;
+                let clocks = vec![Some(NOON + ms), Some(wrong + ms), None];
+                assert_eq!(clock.agree(Duration::from_micros(micros), clocks), Some(NOON + ms));
+            }
+            assert_eq!(clock.agree(at(1_000), vec![Some(wrong), Some(wrong), None]), Some(wrong), "both do");
+        }
     }
 
     #[test]

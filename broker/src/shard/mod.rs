@@ -18,17 +18,16 @@ mod staleness;
 mod stall;
 mod state_tick;
 mod tick;
+mod time;
 mod transfer;
 mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, NodeId, RoomId};
-use unibus_raft_store::env::{Clock, Env, InstantOf, now, spawn};
-use unibus_raft_store::{Group, mutants};
+use unibus_raft_store::Group;
+use unibus_raft_store::env::{Env, InstantOf, now, spawn};
 
 use crate::cluster::peer::exchange::Peers;
 use crate::counters::Counters;
@@ -41,9 +40,6 @@ use commands::Commands;
 use fitness::Fitness;
 use geography::OwnPlacement;
 use staleness::Staleness;
-
-/// Retry hint until the clocks of the other nodes are known; they are asked ten times a second.
-const CLOCKS_HINT: Duration = Duration::from_millis(100);
 
 /// The groups of this node and the connections to their leaders. Clones share all state.
 pub struct Shards<E: Env> {
@@ -174,71 +170,6 @@ impl<E: Env> Shards<E> {
     /// The known state of the other nodes.
     pub fn peers(&self) -> &Peers<E> {
         &self.inner.peers
-    }
-
-    /// Log time for the next entry of a group that this node leads. Fails, with a retry hint, until this node has
-    /// heard the clocks of most voters since it started: a single clock may be wrong.
-    pub fn stamp(&self, group: GroupId) -> Result<u64, Failure> {
-        let clock = self.inner.env.clock();
-        let agreed = self.agreed_ms(group)?.ok_or_else(|| self.no_time(group))?;
-        let slot = self.slot(group)?;
-        // The previous leader's stamps may be ahead of this node's, and log time would stand still until those catch up.
-        slot.clock.follow(clock.since_boot(), slot.group.view(|machine| machine.log_time()));
-        Ok(slot.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
-    }
-
-    /// Milliseconds by which a group's log time is ahead of the time that most clocks agree on; 0 within the
-    /// tolerated clock difference.
-    pub fn log_time_ahead_ms(&self, group: GroupId) -> u64 {
-        let Ok(Some(agreed)) = self.agreed_ms(group) else { return 0 };
-        self.group(group).map_or(0, |replica| clock::doubt(replica.view(|machine| machine.log_time()), agreed))
-    }
-
-    /// This node's estimate of a group's current log time. Waits are measured by it, and not by the node's own clock.
-    pub fn log_time_now(&self, group: GroupId) -> u64 {
-        self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
-    }
-
-    /// The time of day: this node's clock, limited to what most clocks allow. It decides when a token or anything
-    /// else with a wall-clock expiry ends.
-    pub fn time_ms(&self) -> u64 {
-        let own = self.inner.env.clock().now_ms();
-        self.agreed_ms(GroupId::META).ok().flatten().map_or(own, |agreed| clock::corrected(own, agreed))
-    }
-
-    /// Time since the machine was started, by which durations on this node are measured.
-    pub fn since_boot(&self) -> Duration {
-        self.inner.env.clock().since_boot()
-    }
-
-    /// The time that most voters' clocks agree on; `None` until most were heard since this node started.
-    fn agreed_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
-        let clocks = self.clocks_ms(group, Peers::clock_of)?;
-        Ok(self.slot(group)?.clock.agree(self.since_boot(), clocks))
-    }
-
-    /// The clocks of a group's voters; `None` for one that was not heard recently.
-    fn clocks_ms(
-        &self,
-        group: GroupId,
-        read: fn(&Peers<E>, NodeId) -> Option<u64>,
-    ) -> Result<Vec<Option<u64>>, Failure> {
-        let slot = self.slot(group)?;
-        let own = Some(self.inner.env.clock().now_ms());
-        let of = |voter| if voter == self.node() { own } else { read(self.peers(), voter) };
-        Ok(match mutants::is("one-clock-decides") {
-            true => vec![own],
-            false => slot.group.status().voters.into_iter().map(of).collect(),
-        })
-    }
-
-    fn no_time(&self, group: GroupId) -> Failure {
-        let node = self.node();
-        let message = format!(
-            "group {group}: its leader, node {node}, has just started and cannot timestamp new entries until it has \
-             compared its clock with the other nodes' clocks; nothing was written; try again in a moment"
-        );
-        Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT)
     }
 
     fn slot(&self, group: GroupId) -> Result<&Slot<E>, Failure> {

@@ -899,6 +899,9 @@ pub struct Exchange {
     /// The sender's status.
     #[prost(message, optional, tag = "2")]
     pub status: ::core::option::Option<super::super::v1::NodeStatus>,
+    /// The time that most clocks agree on; 0 if the sender is not certain of it. Nodes before 0.3.0 leave it out.
+    #[prost(uint64, optional, tag = "3")]
+    pub agreed_ms: ::core::option::Option<u64>,
     /// The newest registry of nodes that the sender knows.
     #[prost(message, optional, tag = "30")]
     pub registry: ::core::option::Option<Registry>,

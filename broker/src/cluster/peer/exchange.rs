@@ -76,6 +76,8 @@ struct Heard<E: Env> {
     clock: Option<Reading>,
     /// The last reading from a round trip. The peer's own requests may have waited for any time.
     measured_clock: Option<Reading>,
+    /// The agreed time as the peer has sent it with `clock`; see [`Exchange::agreed_ms`].
+    agreed_ms: Option<u64>,
     status: Option<NodeStatus>,
 }
 
@@ -138,6 +140,7 @@ impl<E: Env> Peers<E> {
             distances: VecDeque::new(),
             clock: None,
             measured_clock: None,
+            agreed_ms: None,
             status: None,
         };
         let peer = Arc::new(Peer { link, data_link, added: now::<E>(), heard: Mutex::new(heard) });
@@ -289,6 +292,7 @@ impl<E: Env> Peers<E> {
         heard.at = Some(now::<E>());
         if heard.clock.is_none_or(|clock| clock.age(since_boot) > SILENCE_MAX) {
             heard.clock = Some(Reading { ms: said.now_ms, at: since_boot });
+            heard.agreed_ms = said.agreed_ms;
         }
         heard.status = said.status;
     }
@@ -334,6 +338,19 @@ impl<E: Env> Peers<E> {
         self.carried(node, clock)
     }
 
+    /// The agreed time according to a peer that is certain of it, and was heard recently.
+    pub(crate) fn agreed_ms(&self) -> Option<u64> {
+        self.all().iter().find_map(|peer| {
+            let agreed = peer.heard().agreed()?;
+            self.carried(peer.link.peer(), agreed)
+        })
+    }
+
+    /// Returns true if a reachable peer has said that it is not certain of the agreed time.
+    pub(crate) fn is_uncertain_of_time(&self, node: NodeId) -> bool {
+        self.peer(node).is_some_and(|peer| peer.heard().agreed_ms == Some(0)) && self.is_reachable(node)
+    }
+
     fn carried(&self, node: NodeId, clock: Reading) -> Option<u64> {
         let since_boot = self.inner.env.clock().since_boot();
         (clock.age(since_boot) <= self.silence_max(node)).then(|| clock.carried_to(since_boot))
@@ -366,6 +383,7 @@ impl<E: Env> Peer<E> {
             let ms = answer.now_ms.saturating_add(round_trip.as_millis() as u64 / 2);
             heard.clock = Some(Reading { ms, at: env.clock().since_boot() });
             heard.measured_clock = heard.clock;
+            heard.agreed_ms = answer.agreed_ms;
         }
         heard.status = answer.status;
     }
@@ -376,6 +394,10 @@ impl<E: Env> Peer<E> {
 }
 
 impl<E: Env> Heard<E> {
+    fn agreed(&self) -> Option<Reading> {
+        Some(Reading { ms: self.agreed_ms.filter(|ms| *ms > 0)?, at: self.clock?.at })
+    }
+
     fn is_within(&self, age: Duration) -> bool {
         self.at.is_some_and(|at| at.elapsed() < age)
     }

@@ -118,6 +118,11 @@ impl<E: Env> Service<E> {
             self.enable_reply_checks(permit.shard).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
+        if !is_question {
+            let retention = permit.row.policy.and_then(|policy| policy.retention).unwrap_or_default();
+            self.shards().admit_lifetime(permit.shard, retention.max_age_ms)?;
+            self.shards().admit_lifetime(permit.shard, request.ttl_ms)?;
+        }
         let group = PublishGroup {
             room_id: request.room_id,
             user: user.to_string(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use unibus_machine::{BATCH_IDS_LEVEL, STATE_LEVEL, check_write};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
-use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
+use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
 use unibus_proto::row::ShardState;
 use unibus_proto::signed::stand_in_device;
@@ -48,6 +48,8 @@ impl<E: Env> Service<E> {
         check_write(&request)?;
         self.within_quota(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
+        let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
+        self.shards().admit_lifetime(shard, terms.map_or(0, |terms| terms.ttl_ms))?;
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &Wanted::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
@@ -75,6 +77,7 @@ impl<E: Env> Service<E> {
         let lock = request.fence.as_ref().map_or("", |fence| &fence.lock);
         StateKind::Lock.check_name(lock).map_err(Failure::invalid)?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
+        self.shards().admit_lifetime(shard, LOCK_TTL_MIN.as_millis() as u64)?;
         let renew = LockRenew { request: Some(request), user: user.to_string() };
         match self.shards().propose(shard, Command::LockRenew(renew)).await? {
             (_, Reply::Lock(answer)) => Ok(answer),

@@ -1,0 +1,140 @@
+//! Feeds each group's [`clock`] with the voters' clocks, and tells the time to the rest of the node.
+
+use std::time::Duration;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{GroupId, NodeId};
+use unibus_raft_store::env::{Clock, Env};
+use unibus_raft_store::mutants;
+
+use super::{Shards, clock};
+use crate::cluster::peer::exchange::Peers;
+use crate::failure::Failure;
+
+/// Retry hint until the clocks of the other nodes are known; they are asked ten times a second.
+const CLOCKS_HINT: Duration = Duration::from_millis(100);
+/// While the time is uncertain, a write may expire early by 1/`EARLY_BY` of its lifetime. A room that keeps a week then
+/// stays writable with clocks that are an hour apart.
+const EARLY_BY: u64 = 100;
+
+impl<E: Env> Shards<E> {
+    /// Log time for the next entry of a group that this node leads. Fails, with a retry hint, until this node has
+    /// heard the clocks of most voters since it started: a single clock may be wrong.
+    pub fn stamp(&self, group: GroupId) -> Result<u64, Failure> {
+        let clock = self.inner.env.clock();
+        let agreed = self.agreed_ms(group)?.ok_or_else(|| self.no_time(group))?;
+        let slot = self.slot(group)?;
+        // The previous leader's stamps may be ahead of this node's, and log time would stand still until those catch up.
+        slot.clock.follow(clock.since_boot(), slot.group.view(|machine| machine.log_time()));
+        Ok(slot.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
+    }
+
+    /// Milliseconds by which a group's log time is ahead of the time that most clocks agree on; 0 within the
+    /// tolerated clock difference.
+    pub fn log_time_ahead_ms(&self, group: GroupId) -> u64 {
+        let Ok(Some(agreed)) = self.agreed_ms(group) else { return 0 };
+        self.group(group).map_or(0, |replica| clock::doubt(replica.view(|machine| machine.log_time()), agreed))
+    }
+
+    /// This node's estimate of a group's current log time. Waits are measured by it, and not by the node's own clock.
+    pub fn log_time_now(&self, group: GroupId) -> u64 {
+        self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
+    }
+
+    /// The time of day: this node's clock, limited to what most clocks allow. It decides when a token or anything
+    /// else with a wall-clock expiry ends.
+    pub fn time_ms(&self) -> u64 {
+        let own = self.inner.env.clock().now_ms();
+        self.agreed_ms(GroupId::META).ok().flatten().map_or(own, |agreed| clock::corrected(own, agreed))
+    }
+
+    /// Time since the machine was started, by which durations on this node are measured.
+    pub fn since_boot(&self) -> Duration {
+        self.inner.env.clock().since_boot()
+    }
+
+    /// The time that most voters' clocks agree on; `None` until most were heard since this node started.
+    pub(super) fn agreed_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
+        let now = self.since_boot();
+        let clock = &self.slot(group)?.clock;
+        if clock.certain(now).is_none()
+            && let Some(agreed_ms) = self.slot(GroupId::META)?.clock.certain(now).or_else(|| self.peers().agreed_ms())
+        {
+            clock.adopt(now, agreed_ms);
+        }
+        Ok(clock.agree(now, self.clocks_ms(group, Peers::clock_of)?))
+    }
+
+    /// The agreed time, if this node is certain of it.
+    pub(crate) fn certain_ms(&self, group: GroupId) -> Option<u64> {
+        self.agreed_ms(group).ok()?;
+        self.slot(group).ok()?.clock.certain(self.since_boot())
+    }
+
+    /// Refuses a write that expires after `lifetime_ms` (0 = never) if its stamp could be so far in the past that it
+    /// would expire noticeably early.
+    pub(crate) fn admit_lifetime(&self, group: GroupId, lifetime_ms: u64) -> Result<(), Failure> {
+        if lifetime_ms == 0 || self.has_certain_stamps(group)? {
+            return Ok(());
+        }
+        let clocks = self.clocks_ms(group, Peers::clock_of)?;
+        if clock::ceiling(&clocks).is_none() {
+            let message = format!(
+                "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
+                 moment, or at another node",
+                self.node(),
+                self.quorum_cause(group)
+            );
+            return Err(Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT));
+        }
+        let earliest_ms = clocks.iter().flatten().copied().min().unwrap_or(0);
+        let latest_ms = clocks.iter().flatten().copied().max().unwrap_or(0);
+        let log_ms = self.group(group)?.view(|machine| machine.log_time());
+        let lag_ms = latest_ms.saturating_sub(earliest_ms.max(log_ms));
+        if lag_ms <= (lifetime_ms / EARLY_BY).max(clock::DOUBT_MS) {
+            return Ok(());
+        }
+        let message = format!(
+            "group {group}: the clocks of the running nodes differ by {} s, and no majority has agreed on the time since \
+             they started, so this write could expire early; nothing was written; correct the wrong clock or start the \
+             missing node (see `unibusctl status`)",
+            (latest_ms - earliest_ms) / 1_000
+        );
+        Err(Failure::new(ErrorCode::NoLeader, message))
+    }
+
+    /// Returns true if this node and the leader, or every voter that could become it, are certain of the agreed time.
+    fn has_certain_stamps(&self, group: GroupId) -> Result<bool, Failure> {
+        let slot = self.slot(group)?;
+        let is_certain = |node| !self.peers().is_uncertain_of_time(node);
+        let are_leaders_certain = match slot.group.leader() {
+            Some(leader) => is_certain(leader),
+            None => slot.group.status().voters.into_iter().all(is_certain),
+        };
+        Ok(are_leaders_certain && slot.clock.certain(self.since_boot()).or_else(|| self.certain_ms(group)).is_some())
+    }
+
+    /// The clocks of a group's voters; `None` for one that was not heard recently.
+    pub(super) fn clocks_ms(
+        &self,
+        group: GroupId,
+        read: fn(&Peers<E>, NodeId) -> Option<u64>,
+    ) -> Result<Vec<Option<u64>>, Failure> {
+        let slot = self.slot(group)?;
+        let own = Some(self.inner.env.clock().now_ms());
+        let of = |voter| if voter == self.node() { own } else { read(self.peers(), voter) };
+        Ok(match mutants::is("one-clock-decides") {
+            true => vec![own],
+            false => slot.group.status().voters.into_iter().map(of).collect(),
+        })
+    }
+
+    fn no_time(&self, group: GroupId) -> Failure {
+        let node = self.node();
+        let message = format!(
+            "group {group}: its leader, node {node}, has just started and cannot timestamp new entries until it has \
+             compared its clock with the other nodes' clocks; nothing was written; try again in a moment"
+        );
+        Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT)
+    }
+}

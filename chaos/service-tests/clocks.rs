@@ -1,0 +1,123 @@
+//! Timestamps while node 3 is away and the clock of node 2 is wrong.
+
+use std::time::Duration;
+
+use unibus_chaos::sim::env::SimEnv;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::NodeId;
+use unibus_proto::limits::CLOCK_SKEW_MAX;
+use unibus_proto::v1::*;
+use unibus_raft_store::env::sleep;
+
+use crate::cluster::{Cluster, User, node_config, plan, shard_of};
+use crate::simulation::{now_ms, simulate};
+
+const MINUTE_MS: u64 = 60_000;
+const ERROR_MS: i64 = 120_000;
+/// Long enough for stamps that follow the slower clock to lag by several seconds.
+const WHILE: Duration = Duration::from_secs(30);
+
+async fn keeping(user: &User, subject: &str, max_age_ms: u64) -> Room {
+    let retention = Some(RoomRetention { max_age_ms, ..RoomRetention::default() });
+    user.create_with(subject, RoomPolicy { persist: true, retention, ..RoomPolicy::default() }).await
+}
+
+async fn stop(cluster: &mut Cluster, node: u64) {
+    cluster.hosts.stop(cluster.nodes[node as usize - 1].clone()).await;
+    cluster.firewall.cut(NodeId(node));
+}
+
+/// Stops nodes 3 down to `first`, and starts all but node 3 again.
+async fn restart_from(cluster: &mut Cluster, first: u64, error_ms: i64) {
+    for node in (first..=3).rev() {
+        stop(cluster, node).await;
+    }
+    cluster.nodes.truncate(first as usize - 1);
+    cluster.hosts.clock(NodeId(2)).set_error(error_ms);
+    sleep::<SimEnv>(WHILE).await;
+    for node in first..=2 {
+        start(cluster, node).await;
+    }
+    sleep::<SimEnv>(WHILE).await;
+}
+
+async fn start(cluster: &mut Cluster, node: u64) {
+    cluster.firewall.heal(NodeId(node));
+    let started = cluster.hosts.start(node_config(NodeId(node), plan(3))).await;
+    cluster.nodes.push(started);
+}
+
+#[track_caller]
+fn assert_is_now(stamp_ms: u64) {
+    let error = Duration::from_millis(stamp_ms.abs_diff(now_ms()));
+    assert!(error < 2 * CLOCK_SKEW_MAX, "the stamp is off by {error:?}");
+}
+
+#[test]
+fn the_time_stays_right_while_one_node_keeps_running() {
+    for (first, error_ms) in [(3, -ERROR_MS), (2, -ERROR_MS), (2, ERROR_MS)] {
+        simulate(async {
+            let mut cluster = Cluster::start(3).await;
+            let alice = cluster.user("alice", 1).await;
+            let room = keeping(&alice, "ops.minute", MINUTE_MS).await;
+            restart_from(&mut cluster, first, error_ms).await;
+
+            for node in 1..=2 {
+                assert_is_now(cluster.service(node).shards().stamp(shard_of(&room)).unwrap());
+                let there = alice.at(cluster.service(node)).await;
+                assert_is_now(there.publish(&room, node as u64, &["kept"]).await.unwrap().time_ms);
+            }
+        });
+    }
+}
+
+#[test]
+fn nodes_that_cannot_tell_the_time_refuse_only_what_could_expire_early() {
+    for is_clock_corrected in [true, false] {
+        simulate(async {
+            let mut cluster = Cluster::start(3).await;
+            let alice = cluster.user("alice", 1).await;
+            let minute = keeping(&alice, "ops.minute", MINUTE_MS).await;
+            let day = keeping(&alice, "ops.day", 24 * 60 * MINUTE_MS).await;
+            let unlimited = alice.create("ops.unlimited").await;
+            restart_from(&mut cluster, 1, -ERROR_MS).await;
+            let alice = alice.at(cluster.service(1)).await;
+
+            let message = PublishRequest { ttl_ms: MINUTE_MS, ..alice.publish_request(&unlimited, 1, &["brief"]) };
+            let terms = Some(StateTerms { ttl_ms: MINUTE_MS, ..StateTerms::default() });
+            let lock = WriteStateRequest {
+                room_id: unlimited.room_id.clone(),
+                kind: StateKind::Lock.into(),
+                name: "job".into(),
+                content: Some(StateContent { terms, ..StateContent::default() }),
+                ..WriteStateRequest::default()
+            };
+            for failure in [
+                alice.publish(&minute, 1, &["kept"]).await.unwrap_err(),
+                alice.service.publish(&alice.caller, message).await.unwrap_err(),
+                alice.service.write_state(&alice.caller, lock).await.unwrap_err(),
+            ] {
+                assert_eq!(failure.code, ErrorCode::NoLeader);
+                assert!(failure.to_string().contains("correct the wrong clock or start the missing node"), "{failure}");
+            }
+            for room in [&day, &unlimited] {
+                alice.publish(room, 1, &["kept"]).await.unwrap();
+                assert_eq!(alice.get(room).await.unwrap().head, 1);
+            }
+
+            match is_clock_corrected {
+                true => cluster.hosts.clock(NodeId(2)).set_error(0),
+                false => start(&mut cluster, 3).await,
+            }
+            let deadline_ms = now_ms() + 10_000;
+            let first_accepted = loop {
+                match alice.publish(&minute, 1, &["kept"]).await {
+                    Ok(published) => break published,
+                    Err(failure) => assert!(now_ms() < deadline_ms, "{failure}"),
+                }
+                sleep::<SimEnv>(Duration::from_millis(10)).await;
+            };
+            assert_is_now(first_accepted.time_ms);
+        });
+    }
+}
