@@ -39,11 +39,13 @@ impl Run {
             cluster.ids().into_iter().filter(is_witness).map(|id| (id, cluster.starts(id))).collect();
         SimRuntime::sleep(age).await;
 
-        for (id, old) in &copies {
+        for (turn, (id, old)) in copies.iter().enumerate() {
             // A node that has restarted or lost power may not know which of its entries are committed until it has a
             // leader again. Meanwhile it cannot tell that a copy lacks them (docs/operating/failures.md).
             let has_restarted = witnesses.iter().any(|(witness, starts)| cluster.starts(*witness) > *starts);
-            let may_have_forgotten = has_restarted || cluster.power_cuts() > power_cuts;
+            // The previous turn has restarted a node too, which is the only one to ask while the witnesses are down.
+            let is_unwitnessed = turn > 0 && witnesses.iter().all(|(witness, _)| cluster.node(*witness).is_none());
+            let may_have_forgotten = has_restarted || is_unwitnessed || cluster.power_cuts() > power_cuts;
             if may_have_forgotten && cluster.wait_ready(WAIT_MAX).await.is_err() {
                 return false;
             }
