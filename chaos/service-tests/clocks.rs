@@ -6,11 +6,13 @@ use unibus_chaos::sim::env::SimEnv;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 use unibus_proto::limits::CLOCK_SKEW_MAX;
+use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 
 use crate::cluster::{Cluster, User, node_config, plan, shard_of};
 use crate::simulation::{now_ms, simulate};
+use crate::state::put;
 
 const MINUTE_MS: u64 = 60_000;
 const ERROR_MS: i64 = 120_000;
@@ -92,7 +94,14 @@ fn nodes_that_cannot_tell_the_time_refuse_only_what_could_expire_early() {
                 content: Some(StateContent { terms, ..StateContent::default() }),
                 ..WriteStateRequest::default()
             };
+            let key = WriteStateRequest { kind: StateKind::Key.into(), ..lock.clone() };
+            let renewal = RenewLockRequest {
+                room_id: unlimited.room_id.clone(),
+                fence: Some(Fence { lock: "job".into(), ..Fence::default() }),
+            };
             for failure in [
+                alice.service.write_state(&alice.caller, key).await.unwrap_err(),
+                alice.service.renew_lock(&alice.caller, renewal).await.unwrap_err(),
                 alice.publish(&minute, 1, &["kept"]).await.unwrap_err(),
                 alice.service.publish(&alice.caller, message).await.unwrap_err(),
                 alice.service.write_state(&alice.caller, lock).await.unwrap_err(),
@@ -120,4 +129,29 @@ fn nodes_that_cannot_tell_the_time_refuse_only_what_could_expire_early() {
             assert_is_now(first_accepted.time_ms);
         });
     }
+}
+
+#[test]
+fn a_scheduled_message_that_could_expire_early_waits_until_the_time_is_certain() {
+    simulate(async {
+        let mut cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let bob = cluster.user("bob", 1).await;
+        let minute = keeping(&alice, "ops.minute", MINUTE_MS).await;
+        let unlimited = bob.create("ops.unlimited").await;
+        for (user, room) in [(&alice, &minute), (&bob, &unlimited)] {
+            let timetable = Some(Timetable { times: Some(Times::AfterMs(15_000)) });
+            put(user, room, StateKind::Schedule, "once", StateTerms { timetable, ..StateTerms::default() }).await;
+        }
+        restart_from(&mut cluster, 1, -ERROR_MS).await;
+        let alice = alice.at(cluster.service(1)).await;
+        let bob = bob.at(cluster.service(1)).await;
+        assert_eq!(bob.get(&unlimited).await.unwrap().head, 1);
+        assert_eq!(alice.get(&minute).await.unwrap().head, 0);
+
+        start(&mut cluster, 3).await;
+        sleep::<SimEnv>(Duration::from_secs(50)).await;
+        let room = alice.get(&minute).await.unwrap();
+        assert_eq!((room.floor, room.head), (1, 1), "the message is stored once, and still there");
+    });
 }

@@ -42,6 +42,10 @@ impl<E: Env> Shards<E> {
         while let Some(wait) = self.until_state_is_due(group)? {
             if wait.is_zero() {
                 self.tick_state(group).await?;
+                // A postponed schedule stays due. It is tried again with the next look for deadlines.
+                if !self.postponed_devices(group, self.state_times(group)?)?.is_empty() {
+                    break;
+                }
             } else {
                 sleep::<E>(wait.min(NAP_MAX)).await;
             }
@@ -75,13 +79,13 @@ impl<E: Env> Shards<E> {
 
     /// Handles the deadlines that have come, and waits until this node has applied that. Any node may call it.
     pub async fn tick_state(&self, group: GroupId) -> Result<(), Failure> {
-        let log_ms = self.log_time_now(group);
-        let agreed_ms = self.agreed_ms(group)?.unwrap_or(0);
+        let (log_ms, agreed_ms) = self.state_times(group)?;
         let authors = self.group(group)?.view(|machine| machine.due_authors(log_ms, agreed_ms));
         let quotas = (!authors.is_empty()).then(|| self.meta().view(|machine| machine.quotas()));
         let quotas = quotas.filter(|quotas| !quotas.rooms.is_empty());
         let revoked_devices = self.revoked_devices(&authors).await?;
-        let devices = authors.into_iter().map(|(_, device)| device);
+        let postponed = self.postponed_devices(group, (log_ms, agreed_ms))?;
+        let devices = authors.into_iter().map(|(_, device)| device).filter(|device| !postponed.contains(device));
         let valid_devices = devices.filter(|device| !revoked_devices.contains(device)).collect();
         let ceiling_ms = self.rewind_to(group)?.unwrap_or(0);
         let tick = StateTick {
@@ -94,6 +98,21 @@ impl<E: Env> Shards<E> {
             quotas,
         };
         self.propose_and_see(group, Command::StateTick(tick)).await.map(drop)
+    }
+
+    /// The log time and the agreed time up to which a tick would handle deadlines now.
+    fn state_times(&self, group: GroupId) -> Result<(u64, u64), Failure> {
+        Ok((self.log_time_now(group), self.agreed_ms(group)?.unwrap_or(0)))
+    }
+
+    /// The devices with a due schedule whose message could expire early. Their schedules wait until the time is certain.
+    fn postponed_devices(&self, group: GroupId, (log_ms, agreed_ms): (u64, u64)) -> Result<BTreeSet<Bytes>, Failure> {
+        if self.has_certain_stamps(group)? {
+            return Ok(BTreeSet::new());
+        }
+        let mut lifetimes = self.group(group)?.view(|machine| machine.due_lifetimes(log_ms, agreed_ms));
+        lifetimes.retain(|(_, lifetime_ms)| self.admit_lifetime(group, *lifetime_ms).is_err());
+        Ok(lifetimes.into_iter().map(|(device, _)| device).collect())
     }
 
     /// The devices among these authors whose schedules may not fire.

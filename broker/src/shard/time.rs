@@ -104,7 +104,7 @@ impl<E: Env> Shards<E> {
     }
 
     /// Returns true if this node and the leader, or every voter that could become it, are certain of the agreed time.
-    fn has_certain_stamps(&self, group: GroupId) -> Result<bool, Failure> {
+    pub(super) fn has_certain_stamps(&self, group: GroupId) -> Result<bool, Failure> {
         let slot = self.slot(group)?;
         let is_certain = |node| !self.peers().is_uncertain_of_time(node);
         let are_leaders_certain = match slot.group.leader() {

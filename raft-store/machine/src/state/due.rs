@@ -140,7 +140,8 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
     Ok(done())
 }
 
-/// True if the proposer of a tick has not looked up the device of a schedule, which may have resumed since.
+/// True if the proposer of a tick has not cleared the device of a schedule. The schedule may have resumed since, or its
+/// message could expire early.
 fn is_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
     let is_listed = tick.valid_devices.contains(&entry.device_id) || tick.revoked_devices.contains(&entry.device_id);
     step.group.feature_level >= SUCCESSION_LEVEL && tick.lists_all_devices && !is_listed
@@ -176,15 +177,26 @@ impl<R: Rows> Machine<R> {
 
     /// The users and devices whose schedules a tick with these times would fire (shard).
     pub fn due_authors(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(String, Bytes)> {
-        let author = |key: Bytes| match Key::parse(&key)? {
+        self.due_schedules(log_ms, agreed_ms).map(|(_, entry)| (entry.user, entry.device_id)).collect()
+    }
+
+    /// The devices whose schedules a tick with these times would fire, each with the age limits of their rooms in
+    /// milliseconds (shard).
+    pub fn due_lifetimes(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(Bytes, u64)> {
+        self.due_schedules(log_ms, agreed_ms)
+            .filter_map(|(room, entry)| Some((entry.device_id, self.room(room)?.policy?.retention?.max_age_ms)))
+            .collect()
+    }
+
+    fn due_schedules(&self, log_ms: u64, agreed_ms: u64) -> impl Iterator<Item = (RoomId, StateEntry)> {
+        let schedule = |key: Bytes| match Key::parse(&key)? {
             Key::StateDue(_, _, room, SCHEDULE, name) => {
-                let entry: StateEntry = rows::get(&self.rows, &Key::Entry(room, SCHEDULE, name))?;
-                Some((entry.user, entry.device_id))
+                Some((room, rows::get(&self.rows, &Key::Entry(room, SCHEDULE, name))?))
             }
             _ => None,
         };
         let due = |clock, now_ms| due(&self.rows, clock, now_ms, self.limits.tick_rows);
         let keys = due(LOG_CLOCK, log_ms).into_iter().chain(due(AGREED_CLOCK, agreed_ms));
-        keys.filter_map(author).collect()
+        keys.filter_map(schedule)
     }
 }
