@@ -80,8 +80,9 @@ fn nodes_move_to_new_addresses_alone_and_all_at_once() {
     assert!(nobody_there.contains("start n3 at its new address"), "{nobody_there}");
     assert!(!hosts.ok("unibusctl node list --json; cat plan/ca/nodes.toml").contains("127.0.0.23"));
 
-    // One host gets another address.
+    // One host gets another address. It misses a change, and cannot catch up until its move is recorded.
     hosts.stop(&[3]);
+    hosts.ok("unibusctl room create a.missed");
     hosts.ok(r"sed -i -E '/^\[listen\]/,/^$/ s/^(peer|client) = .127.0.0.1/\1 = \x22127.0.0.23/' plan/n3/node.toml");
     hosts.start(&[3]);
     hosts.wait_for("livez", &[3]);

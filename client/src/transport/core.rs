@@ -385,10 +385,16 @@ impl<P: Platform> Core<P> {
         if error.code == ErrorCode::Draining {
             self.nodes().avoid(address, self.platform.now());
         }
-        let busy = matches!(error.code, ErrorCode::RateLimited | ErrorCode::Overloaded | ErrorCode::DiskFull);
-        if error.is_transient() && !busy && error.leader.is_none() {
-            self.vitals.suspect_outage();
-            self.nodes().note_failure(address, self.platform.now());
+        match error.code {
+            // Every other node would give the same answer.
+            ErrorCode::RateLimited | ErrorCode::DiskFull => {}
+            // This is no outage, but it can last: the node may be behind its leaders.
+            ErrorCode::Overloaded => self.nodes().note_failure(address, self.platform.now()),
+            _ if error.is_transient() && error.leader.is_none() => {
+                self.vitals.suspect_outage();
+                self.nodes().note_failure(address, self.platform.now());
+            }
+            _ => {}
         }
     }
 }

@@ -135,6 +135,23 @@ async fn goes_to_the_next_node_when_one_dies_or_has_no_leader() {
     assert_eq!(client.who_am_i().await.unwrap().node_id, other);
 }
 
+/// A node that reaches the others, but gets no log entries from them, answers `OVERLOADED` without end.
+#[tokio::test(start_paused = true)]
+async fn calls_and_subscriptions_leave_a_node_that_is_behind() {
+    let connect = async || {
+        let cluster = Cluster::new();
+        let client = cluster.client().await;
+        cluster.lock().node(1).call_faults.extend([(ErrorCode::Overloaded, 0); 1_000]);
+        client
+    };
+
+    assert_eq!(connect().await.who_am_i().await.unwrap().node_id, 2);
+
+    let filter = "ops.>".parse().unwrap();
+    let subscription = connect().await.subscribe(&filter, Start::Earliest, SubscribeOptions::default()).await.unwrap();
+    assert_eq!(subscription.node(), Some("n2:1"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn says_why_when_no_node_can_be_reached() {
     let cluster = Cluster::new();

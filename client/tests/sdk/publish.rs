@@ -192,6 +192,21 @@ async fn keeps_the_order_when_a_request_in_the_middle_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leaves_an_overloaded_node_after_its_second_refusal_in_a_row() {
+    for (refusals, expected) in [(1, [2, 0, 0]), (1_000, [2, 1, 0])] {
+        let cluster = Cluster::new();
+        let publisher = publisher(&cluster).await;
+        let faults = std::iter::repeat_n(Fault::Fail(ErrorCode::Overloaded, false), refusals);
+        cluster.lock().node(1).publish_faults.extend(faults);
+
+        publisher.send("x").await.unwrap();
+
+        assert_eq!(cluster.bodies(), ["x"]);
+        assert_eq!([1, 2, 3].map(|node| cluster.lock().node(node).requests.len()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn random_faults_lose_double_and_reorder_nothing() {
     for seed in 1..=40 {
         let cluster = Cluster::new();

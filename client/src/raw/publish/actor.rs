@@ -418,11 +418,14 @@ impl<P: Platform> Actor<P> {
         if let Some(leader) = error.leader {
             self.core.nodes().note_leader(self.shard, leader.0);
         }
-        // The leader's disk is full, which is no reason to leave this node: it forwards to the next leader.
-        if matches!(error.code, ErrorCode::RateLimited | ErrorCode::Overloaded | ErrorCode::DiskFull) {
-            return self.pause(error);
+        let is_repeated = self.last_error.as_ref().is_some_and(|last| last.code == error.code);
+        match error.code {
+            // The leader's disk is full, which is no reason to leave this node: it forwards to the next leader.
+            ErrorCode::RateLimited | ErrorCode::DiskFull => self.pause(error),
+            // A burst passes, and leaving would lose the answers to the other requests in flight.
+            ErrorCode::Overloaded if !is_repeated => self.pause(error),
+            _ => self.lose_lane(error).await,
         }
-        self.lose_lane(error).await;
     }
 
     fn follow_leader(&mut self, leader: u64) {

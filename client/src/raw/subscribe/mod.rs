@@ -401,7 +401,6 @@ impl<P: Platform> Subscription<P> {
             self.over = true;
             self.connection = None;
         } else {
-            self.avoid_node();
             self.lose(Error::new(
                 ErrorCode::Overloaded,
                 "subscription: the node does not have a room's newest messages yet",
