@@ -137,7 +137,7 @@ async fn goes_to_the_next_node_when_one_dies_or_has_no_leader() {
 
 /// A node that reaches the others, but gets no log entries from them, answers `OVERLOADED` without end.
 #[tokio::test(start_paused = true)]
-async fn calls_and_subscriptions_leave_a_node_that_is_behind() {
+async fn p11_calls_and_subscriptions_leave_a_node_that_is_behind() {
     let connect = async || {
         let cluster = Cluster::new();
         let client = cluster.client().await;

@@ -192,7 +192,7 @@ async fn keeps_the_order_when_a_request_in_the_middle_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaves_an_overloaded_node_after_its_second_refusal_in_a_row() {
+async fn p11_leaves_an_overloaded_node_after_its_second_refusal_in_a_row() {
     for (refusals, expected) in [(1, [2, 0, 0]), (1_000, [2, 1, 0])] {
         let cluster = Cluster::new();
         let publisher = publisher(&cluster).await;
