@@ -32,6 +32,7 @@ pub(in crate::service) fn of(nodes: &[NodeStatus], groups: impl Iterator<Item = 
     let (mut problems, groups) = (BTreeSet::new(), groups.collect::<Vec<_>>());
     leaderless(nodes, &groups, &mut problems);
     log_time(nodes, &groups, &mut problems);
+    wrong_clocks(nodes, &mut problems);
     cut_links(nodes, &mut problems);
     groups.iter().for_each(|group| of_group(nodes, *group, &mut problems));
     nodes.iter().for_each(|node| of_node(node, &mut problems));
@@ -78,14 +79,38 @@ fn log_time(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     problems.insert((Severity::Degraded, text));
 }
 
+/// The reachable nodes' names, each with the milliseconds by which its clock is ahead of the median; the slowest first.
+/// A status has the offset from the answering node's clock, which may be the wrong one.
+fn clock_offsets(nodes: &[NodeStatus]) -> Vec<(&str, i64)> {
+    let mut reachable: Vec<&NodeStatus> = nodes.iter().filter(|node| node.reachable).collect();
+    reachable.sort_by_key(|node| node.clock_offset_ms);
+    let Some(median) = reachable.get(reachable.len().saturating_sub(1) / 2) else { return Vec::new() };
+    reachable.iter().map(|node| (node.name.as_str(), node.clock_offset_ms - median.clock_offset_ms)).collect()
+}
+
 /// The nodes whose clocks are ahead of most others.
 fn fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
-    let mut offsets: Vec<i64> = nodes.iter().filter(|node| node.reachable).map(|node| node.clock_offset_ms).collect();
-    offsets.sort_unstable();
-    let Some(middle) = offsets.get(offsets.len().saturating_sub(1) / 2).copied() else { return Vec::new() };
-    let is_fast =
-        |node: &&NodeStatus| node.reachable && node.clock_offset_ms - middle > CLOCK_SKEW_MAX.as_millis() as i64;
-    nodes.iter().filter(is_fast).map(|node| node.name.as_str()).collect()
+    let fast = clock_offsets(nodes).into_iter().filter(|(_, offset)| *offset > CLOCK_SKEW_MAX.as_millis() as i64);
+    fast.map(|(name, _)| name).collect()
+}
+
+/// Reports the clocks that differ from most others, or that no majority of them agrees.
+fn wrong_clocks(nodes: &[NodeStatus], problems: &mut Problems) {
+    let offsets = clock_offsets(nodes);
+    let wrong: Vec<_> = offsets.iter().filter(|(_, offset)| offset.abs() > CLOCK_SKEW_MAX.as_millis() as i64).collect();
+    if 2 * wrong.len() < offsets.len() {
+        for (name, offset) in wrong {
+            let text = format!("{name}'s wall clock is off by {offset} ms; check its time service");
+            problems.insert((Severity::Attention, text));
+        }
+    } else if let [(slowest, least), .., (fastest, most)] = offsets[..] {
+        let text = format!(
+            "{fastest}'s wall clock is {} ms ahead of {slowest}'s, and too few clocks agree to tell which is right; \
+             run `date -u` on each host, and check its time service",
+            most - least
+        );
+        problems.insert((Severity::Attention, text));
+    }
 }
 
 /// The silence of the link from `node` to `other`, as `node` reports it; zero while the link works.
@@ -173,10 +198,6 @@ fn of_node(node: &NodeStatus, problems: &mut Problems) {
     for why in &node.not_ready {
         problems.insert((Severity::Degraded, format!("{name} is not ready: {why}")));
     }
-    if node.clock_offset_ms.unsigned_abs() > CLOCK_SKEW_MAX.as_millis() as u64 {
-        let text = format!("{name}'s wall clock is off by {} ms; check its time service", node.clock_offset_ms);
-        problems.insert((Severity::Attention, text));
-    }
     let disk = node.disk_used_bytes.saturating_add(node.disk_free_bytes);
     if disk > 0 && node.disk_free_bytes < disk / 100 * DISK_FREE_PERCENT_MIN {
         let text = format!("{name} has {} MiB of disk left", node.disk_free_bytes >> 20);
@@ -253,6 +274,31 @@ mod tests {
         }
         nodes[2].reachable = false;
         assert!(!problems(&nodes).join("\n").contains("has received no entries"), "it is down");
+    }
+
+    #[test]
+    fn a_wrong_clock_is_named_whichever_node_answers() {
+        for wrong_by in [-60_000, 60_000] {
+            let clocks = [wrong_by, 0, 0];
+            for answering in clocks {
+                let mut nodes = [node(1, 1), node(2, 1), node(3, 1)];
+                for (node, clock) in nodes.iter_mut().zip(clocks) {
+                    node.clock_offset_ms = clock - answering;
+                }
+                let expected = format!("n1's wall clock is off by {wrong_by} ms; check its time service");
+                assert_eq!(problems(&nodes), [expected]);
+            }
+        }
+    }
+
+    #[test]
+    fn no_clock_is_blamed_unless_most_agree() {
+        let mut nodes = [node(1, 1), node(2, 1), node(3, 1)];
+        nodes[1].clock_offset_ms = -60_000;
+        nodes[2].reachable = false;
+        let expected = "n1's wall clock is 60000 ms ahead of n2's, and too few clocks agree to tell which is right; \
+                        run `date -u` on each host, and check its time service";
+        assert_eq!(problems(&nodes)[1..], [expected]);
     }
 
     #[test]
