@@ -1,9 +1,9 @@
 //! P10: a replica that differs from the majority stops, and has the majority's state after the next start.
 
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::Caller;
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::{Instant, now, timeout};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
 use crate::simulation::simulate;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibus_broker::service::{Caller, Presence};
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::{Caller, Presence};
 use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, TestService, User, by_subject, eventually, unique};
 use crate::simulation::{now_ms, simulate};

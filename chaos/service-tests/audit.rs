@@ -1,6 +1,6 @@
 //! The audit log: every change of the cluster by an admin is recorded, with its result.
 
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::audit::check_chain;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;

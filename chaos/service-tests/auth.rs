@@ -1,7 +1,7 @@
 //! Sign-in, and the reasons for refusing it.
 
 use prost::Message;
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::*;

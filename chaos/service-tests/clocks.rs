@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use unibus_chaos::sim::env::SimEnv;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, node_config, plan, shard_of};
 use crate::simulation::{now_ms, simulate};

@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use prost::Message;
-use unibus_broker::node::{Node, NodeConfig};
-use unibus_broker::service::{Caller, Failure, Service, Subscription};
-use unibus_broker::setup::plan::{Plan, PlanNode};
-use unibus_chaos::sim::env::{SimEnv, SimRng};
-use unibus_chaos::sim::firewall::Firewall;
+use unibus_broker_core::cluster::plan::{Plan, PlanNode};
+use unibus_broker_core::node::{Node, NodeConfig};
+use unibus_broker_core::service::{Caller, Failure, Service, Subscription};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, GroupId, NodeId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, Rng, now, sleep, timeout};
+use unibus_sim::sim::env::{SimEnv, SimRng};
+use unibus_sim::sim::firewall::Firewall;
 
 use crate::simulation::{DATA_DIR, Hosts, now_ms};
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::runtime::SimRuntime;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
+use unibus_sim::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, User, add_user, by_subject, earliest, identity, shard_of};
 use crate::simulation::simulate;

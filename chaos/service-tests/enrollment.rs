@@ -1,6 +1,6 @@
 //! Letters between a new host and the maker of its join token.
 
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::JoinToken;
 use unibus_proto::v1::{AttendEnrollmentRequest, EnrollRequest, NodeAdmission, NodeApplication};

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_broker::service::{Caller, Failure};
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::{Caller, Failure};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::{LEASE, SUBSCRIBER_QUEUE_BYTES_MAX};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{
     CLUSTER, Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, id_of, latest, shard_of, unique,

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use unibus_chaos::sim::env::SimEnv;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, shard_of};
 use crate::simulation::simulate;

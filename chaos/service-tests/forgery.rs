@@ -4,7 +4,7 @@ use futures::StreamExt;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::v1::*;
 
 use crate::cluster::{CLUSTER, Cluster, User, claims, identity, sign_key};

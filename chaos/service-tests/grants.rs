@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::LEASE;
 use unibus_proto::log::{GrantChange, proposal::Command};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, earliest, eventually, latest, unique};
 use crate::simulation::simulate;

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use unibus_broker::cluster::healing::SILENCE_MIN;
-use unibus_broker::service::Caller;
-use unibus_chaos::history::Outcome;
-use unibus_chaos::history::record::Recorder;
-use unibus_chaos::invariants;
-use unibus_chaos::plan::Plan;
-use unibus_chaos::plan::healing::{Interruption, Mishap, Step};
-use unibus_chaos::run::Run;
-use unibus_chaos::run::cluster::Cluster;
-use unibus_chaos::sim::env::SimEnv;
-use unibus_chaos::sim::hub::{Endpoint, LinkTiming};
-use unibus_chaos::sim::net::spare_id;
+use unibus_broker_core::cluster::healing::SILENCE_MIN;
+use unibus_broker_core::service::Caller;
 use unibus_proto::id::{GroupId, NodeId, RoomId};
 use unibus_proto::v1::{ListUsersRequest, NodeInfo, NodeState, RemoveNodeRequest, SetSparesRequest, UserRole};
 use unibus_raft_store::env::{sleep, timeout};
+use unibus_sim::history::Outcome;
+use unibus_sim::history::record::Recorder;
+use unibus_sim::invariants;
+use unibus_sim::plan::Plan;
+use unibus_sim::plan::healing::{Interruption, Mishap, Step};
+use unibus_sim::run::Run;
+use unibus_sim::run::cluster::Cluster;
+use unibus_sim::sim::env::SimEnv;
+use unibus_sim::sim::hub::{Endpoint, LinkTiming};
+use unibus_sim::sim::net::spare_id;
 
 use crate::cluster::{PATIENCE, TestService, eventually, unique};
 use crate::simulation::{seed, simulate};

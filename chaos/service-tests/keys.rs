@@ -2,7 +2,7 @@
 //! the user gets a new epoch.
 
 use bytes::Bytes;
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 use unibus_proto::log::{DeviceListPut, proposal::Command};

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use openraft_rt::AsyncRuntime;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
-use unibus_chaos::sim::runtime::SimRuntime;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
+use unibus_sim::sim::env::SimEnv;
+use unibus_sim::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, TestService, eventually, shard_of};
 use crate::simulation::simulate;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use unibus_broker::node::Node;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::{SimEnv, SimRng};
+use unibus_broker_core::node::Node;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, Rng, now, sleep, spawn};
+use unibus_sim::sim::env::{SimEnv, SimRng};
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, TestService, User, earliest, eventually, unique};
 use crate::simulation::simulate;
@@ -270,7 +270,7 @@ fn only_admins_change_nodes() {
         let cluster = Cluster::start(1).await;
         let bob = cluster.user("bob", 1).await;
         let service = cluster.service(1);
-        let code = |failure: unibus_broker::service::Failure| failure.code;
+        let code = |failure: unibus_broker_core::service::Failure| failure.code;
         assert_eq!(service.list_nodes(&bob.caller).await.map_err(code).unwrap_err(), ErrorCode::Forbidden);
         assert_eq!(
             service.remove_node(&bob.caller, remove("n1")).await.map_err(code).unwrap_err(),

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
-use unibus_chaos::sim::env::SimEnv;
-use unibus_chaos::sim::node::open_store;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::peer::formation_response::State;
 use unibus_proto::peer::stream_open::Purpose;
@@ -13,6 +11,8 @@ use unibus_raft_store::env::{FrameRx, FrameTx, Lane};
 use unibus_raft_store::stream::open_stream;
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Identity, StoreConfig};
+use unibus_sim::sim::env::SimEnv;
+use unibus_sim::sim::node::open_store;
 
 use crate::cluster::{CLUSTER, eventually, node_config, plan};
 use crate::simulation::{Hosts, simulate};

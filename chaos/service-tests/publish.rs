@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use unibus_broker::setup::config::Quota;
+use unibus_broker_core::service::Quota;
 use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, add_user, by_subject, identity, unique};
 use crate::simulation::simulate;

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
-use unibus_broker::service::{Caller, Failure};
-use unibus_chaos::sim::runtime::SimRuntime;
+use unibus_broker_core::service::{Caller, Failure};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::Identity;
 use unibus_proto::v1::*;
+use unibus_sim::sim::runtime::SimRuntime;
 
 use crate::cluster::{CLUSTER, Cluster, User, add_user, by_subject, fingerprint, identity, latest, unique};
 use crate::simulation::simulate;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use unibus_chaos::sim::env::SimEnv;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{RosterAppend, reply::Reply};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, latest, shard_of};
 use crate::simulation::simulate;

@@ -1,6 +1,6 @@
 //! Rooms: created once, and found only by members.
 
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::*;

@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
-use unibus_chaos::sim::grpc::Listeners;
-use unibus_chaos::sim::liar::Liar;
+use unibus_broker_core::service::Caller;
 use unibus_client::e2e::KeyStore;
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
 use unibus_proto::files::{Identity, Root};
@@ -16,6 +13,9 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::sleep;
+use unibus_sim::sim::env::SimEnv;
+use unibus_sim::sim::grpc::Listeners;
+use unibus_sim::sim::liar::Liar;
 
 use crate::cluster::{Cluster, add_user, identity};
 use crate::simulation::simulate;

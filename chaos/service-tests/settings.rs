@@ -1,10 +1,10 @@
 //! Settings that must be the same on all nodes: a node with other values takes no part, and names them.
 
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::Caller;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::timeout;
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, eventually, node_config, plan};
 use crate::simulation::{Hosts, simulate};

@@ -5,19 +5,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use openraft_rt::AsyncRuntime;
-use unibus_broker::node::{Node, NodeConfig};
-use unibus_chaos::sim::clock::SimClock;
-use unibus_chaos::sim::disk::SimDisk;
-use unibus_chaos::sim::env::{SimEnv, SimRng};
-use unibus_chaos::sim::executor::Domain;
-use unibus_chaos::sim::firewall::Firewall;
-use unibus_chaos::sim::grpc::{Listeners, SimPlatform};
-use unibus_chaos::sim::hub::{Endpoint, Hub};
-use unibus_chaos::sim::net::SimNet;
-use unibus_chaos::sim::node;
-use unibus_chaos::sim::runtime::{Handle, SimRuntime};
+use unibus_broker_core::node::{Node, NodeConfig};
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Clock;
+use unibus_sim::sim::clock::SimClock;
+use unibus_sim::sim::disk::SimDisk;
+use unibus_sim::sim::env::{SimEnv, SimRng};
+use unibus_sim::sim::executor::Domain;
+use unibus_sim::sim::firewall::Firewall;
+use unibus_sim::sim::grpc::{Listeners, SimPlatform};
+use unibus_sim::sim::hub::{Endpoint, Hub};
+use unibus_sim::sim::net::SimNet;
+use unibus_sim::sim::node;
+use unibus_sim::sim::runtime::{Handle, SimRuntime};
 
 use crate::cluster::sign_key;
 

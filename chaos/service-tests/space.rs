@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use prost::Message;
-use unibus_broker::service::{Caller, Failure};
-use unibus_chaos::sim::env::SimEnv;
+use unibus_broker_core::service::{Caller, Failure};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PROPOSE_PATIENCE;
@@ -16,6 +15,7 @@ use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now, sleep};
 use unibus_raft_store::space::{SpaceLevel, SpaceMarks};
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, RETRY_PAUSE, User, add_user, earliest, eventually, identity, shard_of, unique};
 use crate::simulation::simulate;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use unibus_chaos::sim::env::SimEnv;
 use unibus_proto::id::NodeId;
 use unibus_proto::log::RosterAppend;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, eventually, id_of, shard_of};
 use crate::simulation::{now_ms, simulate};

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::join::SimJoinHandle;
-use unibus_chaos::sim::runtime::SimRuntime;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
+use unibus_sim::sim::join::SimJoinHandle;
+use unibus_sim::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, User, add_user, earliest, identity, latest};
 use crate::simulation::simulate;

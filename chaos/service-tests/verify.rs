@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use unibus_broker::service::Caller;
+use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
 

@@ -1,8 +1,8 @@
-//! `unibus-chaos`. The program is part of the library, so that their generic code is compiled once.
+//! The program `unibus-chaos`.
 
 use std::process::ExitCode;
 
-// `.ci/fuzz` instruments the crates below. Its probes call functions of `libfuzzer_sys`, which must be linked in.
+// `chaos/drills/fuzz/run` instruments the crates below. Its probes call functions of `libfuzzer_sys`, which must be linked in.
 #[cfg(feature = "fuzzing")]
 use libfuzzer_sys as _;
 

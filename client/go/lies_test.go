@@ -1,6 +1,6 @@
 package unibus
 
-// These tests alter the answers of a real node, as chaos/src/scenarios/{keyring_lies,signature_lies}.rs do for the
+// These tests alter the answers of a real node, as chaos/sim/src/scenarios/{keyring_lies,signature_lies}.rs do for the
 // Rust SDK.
 
 import (

@@ -18,12 +18,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, Router, Server};
-use unibus_proto::limits::STREAMS_PER_CONNECTION_MAX;
+use unibus_proto::limits::{CONNECTIONS_PER_USER_MAX, STREAMS_PER_CONNECTION_MAX};
 
 use super::connection::{Connection, Connections, NOT_SIGNED_IN_MAX};
 use super::gather::Gathering;
 use super::yielding::Yielding;
-use crate::env::listen;
+use crate::env::{descriptors, listen};
 use crate::setup::tls::ClientTls;
 
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
@@ -91,8 +91,8 @@ impl ClientPort {
     /// Opens the port.
     pub async fn bind(address: SocketAddr, tls: rustls::ServerConfig) -> io::Result<Self> {
         let listener = TcpListener::from_std(listen::tcp(address)?)?;
-        let (tls, connections) = (ClientTls::new(tls), Arc::default());
-        Ok(Self { listener, tls, connections, lifetimes: Lifetimes::default() })
+        let connections = Self::connection_table(CONNECTIONS_PER_USER_MAX);
+        Ok(Self { listener, tls: ClientTls::new(tls), connections, lifetimes: Lifetimes::default() })
     }
 
     /// Replaces the time limits of connections.
@@ -103,7 +103,11 @@ impl ClientPort {
 
     /// Sets the maximum number of connections per user.
     pub(crate) fn with_user_connections(self, per_user_max: usize) -> Self {
-        Self { connections: Arc::new(Connections::new(per_user_max)), ..self }
+        Self { connections: Self::connection_table(per_user_max), ..self }
+    }
+
+    fn connection_table(per_user_max: usize) -> Arc<Connections> {
+        Arc::new(Connections::new(per_user_max).limited_to(descriptors::connections_max()))
     }
 
     /// The address on which the port listens.

@@ -1,7 +1,5 @@
 //! The nodes of a cluster: how they form it, who is a member, and the streams between them.
 
-pub mod formation;
-pub mod healing;
-pub mod members;
 pub mod peer;
-pub mod restore;
+
+pub use unibus_broker_core::cluster::{formation, healing, members, restore};

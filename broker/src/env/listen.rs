@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods)] // Production only.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
@@ -44,15 +44,6 @@ pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
-}
-
-/// The source of an address: an IPv4 address itself, or the /64 around an IPv6 address, as one host may have all of
-/// it.
-pub(crate) fn source(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX))),
-        v4 @ IpAddr::V4(_) => v4,
-    }
 }
 
 fn open(address: SocketAddr, kind: Type) -> io::Result<Socket> {

@@ -32,9 +32,15 @@ const TARGETS: &[&str] =
 /// # Errors
 /// When it cannot be parsed; the error names what is expected.
 pub fn check_filter(filter: Option<&str>) -> Result<(), String> {
+    parse_filter(filter).map(drop)
+}
+
+/// Parses a filter. A module of the node is named `unibus_broker::MODULE` in whichever of its two crates it lies.
+fn parse_filter(filter: Option<&str>) -> Result<EnvFilter, String> {
     let text = filter.unwrap_or(DEFAULT_FILTER);
-    EnvFilter::try_new(text)
-        .map(drop)
+    let for_core = text.replace("unibus_broker::", "unibus_broker_core::");
+    let directives = if for_core == text { for_core } else { format!("{text},{for_core}") };
+    EnvFilter::try_new(directives)
         .map_err(|error| format!("log: found {text:?}, expected a filter such as \"info\": {error}"))
 }
 
@@ -64,9 +70,7 @@ pub struct Telemetry {
 /// Starts logging, and exporting the traces of node `name` if the environment names a collector. The error names the
 /// filter that cannot be parsed, or the variable that is wrong.
 pub fn start(filter: Option<&str>, format: LogFormat, name: &str) -> Result<Telemetry, String> {
-    let text = filter.unwrap_or(DEFAULT_FILTER);
-    let filter = EnvFilter::try_new(text)
-        .map_err(|error| format!("log: found {text:?}, expected a filter such as \"info\": {error}"))?;
+    let filter = parse_filter(filter)?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let lines = match format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
@@ -101,6 +105,16 @@ pub fn abort_on_panic() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_module_is_found_in_both_crates_of_the_node() {
+        let filter = parse_filter(Some("warn,unibus_broker::cluster=debug")).unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            assert!(tracing::enabled!(target: "unibus_broker::cluster::peer::quic", tracing::Level::DEBUG));
+            assert!(tracing::enabled!(target: "unibus_broker_core::cluster::members", tracing::Level::DEBUG));
+            assert!(!tracing::enabled!(target: "unibus_broker_core::shard", tracing::Level::INFO));
+        });
+    }
 
     #[test]
     fn a_misspelt_level_is_noticed() {

@@ -5,11 +5,11 @@ use futures::StreamExt;
 use futures::channel::mpsc::{self, UnboundedSender};
 use prost::Message;
 use tonic::codec::Streaming;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::env::SimEnv;
-use unibus_chaos::sim::node;
+use unibus_broker_core::service::Caller;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::timeout;
+use unibus_sim::sim::env::SimEnv;
+use unibus_sim::sim::node;
 
 use super::code;
 use super::wire::{Credential, open};

@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming};
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Status};
-use unibus_broker::api::LocalCaller;
+use unibus_broker_core::api::LocalCaller;
 
 /// The credential of a caller.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use tonic::service::Routes;
-use unibus_broker::service::Caller;
-use unibus_chaos::sim::node;
+use unibus_broker_core::service::Caller;
 use unibus_proto::files::Identity;
 use unibus_proto::message_signature::Content;
 use unibus_proto::v1::*;
+use unibus_sim::sim::node;
 
 use super::wire::Credential;
 use crate::cluster::{

@@ -5,11 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use unibus_sim::history::History;
+use unibus_sim::history::file;
+use unibus_sim::history::file::About;
+use unibus_sim::invariants;
+
 use super::live::{HARNESS_ERROR, UNKNOWN};
-use crate::history::History;
-use crate::history::file;
-use crate::history::file::About;
-use crate::invariants;
 use crate::output::chart;
 
 /// Extension of history files.

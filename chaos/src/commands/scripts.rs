@@ -7,17 +7,17 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
+use unibus_sim::history::History;
+use unibus_sim::history::file::About;
+use unibus_sim::plan::script::{BUILT_IN, Script};
+use unibus_sim::run;
 
 use super::live::{HARNESS_ERROR, UNKNOWN, on_the_floor};
 use super::report;
-use crate::history::History;
-use crate::history::file::About;
 use crate::output::ledger;
 use crate::output::ledger::Amount;
-use crate::plan::script::{BUILT_IN, Script};
 use crate::real::args::{Nodes, parse_seed};
 use crate::real::play;
-use crate::run;
 
 /// Arguments of `run`.
 #[derive(Args, Clone)]

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
+use unibus_sim::history::file::About;
+use unibus_sim::plan::Plan;
+use unibus_sim::run::{self, Report};
+use unibus_sim::scenarios::{self, distance, lies, secrets, set_back, siblings};
+use unibus_sim::sim::trace::Stamp;
 
 use super::mutant::{self, Mutant};
 use super::{live, shrink, sweep};
-use crate::history::file::About;
 use crate::output::chart;
 use crate::output::ledger::{self, Amount};
-use crate::plan::Plan;
 use crate::real::args::parse_seed;
-use crate::run::{self, Report};
-use crate::scenarios::{self, distance, lies, secrets, set_back, siblings};
-use crate::sim::trace::Stamp;
 
 /// Arguments of `sim`.
 #[derive(Args, Clone)]
@@ -51,7 +51,7 @@ pub struct Sim {
     #[arg(long, conflicts_with_all = ["seed", "trace"])]
     pub twice: bool,
     /// Duration of load and faults, in virtual milliseconds.
-    #[arg(long, default_value_t = crate::plan::LOAD_MS)]
+    #[arg(long, default_value_t = unibus_sim::plan::LOAD_MS)]
     pub load_ms: u64,
     /// Plays a scripted regression instead of the seed's plan.
     #[arg(long)]
@@ -150,7 +150,7 @@ struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     fn format_time(&self, writer: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-        use crate::sim::timer::SimInstant;
+        use unibus_sim::sim::timer::SimInstant;
         write!(writer, "{}", Stamp(SimInstant::try_now().map_or(0, SimInstant::nanos)))
     }
 }
@@ -249,7 +249,7 @@ impl Sim {
         if let Some(scenario) = self.scenario {
             arguments += &format!(" --scenario {}", name(scenario));
         }
-        if self.load_ms != crate::plan::LOAD_MS {
+        if self.load_ms != unibus_sim::plan::LOAD_MS {
             arguments += &format!(" --load-ms {}", self.load_ms);
         }
         if let Some(mutant) = self.mutant {

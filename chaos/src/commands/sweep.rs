@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use unibus_sim::plan::healing::Step;
+use unibus_sim::run::inflict::KINDS;
 
 use super::sim::Sim;
-use crate::plan::healing::Step;
-use crate::run::inflict::KINDS;
 
 /// Longest run of one seed: it takes seconds, so one that takes longer hangs.
 const PATIENCE: Duration = Duration::from_secs(600);

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use unibus_proto::id::{GroupId, NodeId};
-
-use crate::history::file::About;
-use crate::history::{History, Publish};
-use crate::sim::net::host_of;
+use unibus_sim::history::file::About;
+use unibus_sim::history::{History, Publish};
+use unibus_sim::sim::net::host_of;
 
 const WIDTH: f64 = 1_000.0;
 /// Width of the labels to the left of the charts.
@@ -161,14 +160,16 @@ impl<'a> Chart<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::publish;
-    use crate::history::{Hit, Outcome};
+    use unibus_sim::history::testing::publish;
+    use unibus_sim::history::{Hit, Outcome};
 
     #[test]
     fn a_page_names_faults_and_what_is_broken_and_lets_no_text_be_markup() {
         let outcome = Outcome::Acked { at: 2_000_000, sequence: 1 };
         let faults = vec![Hit { what: "kill n1 <leads s1>".into(), from: 1, to: 1_000_000 }];
-        let history = History { publishes: vec![Publish { outcome, ..publish(1) }], faults, ..History::default() };
+        let mut history = History::default();
+        history.publishes = vec![Publish { outcome, ..publish(1) }];
+        history.faults = faults;
         let about = About { title: "one".into(), broken: vec!["I1: \"a\" < b".into()], ..About::default() };
         let html = page("all", &[(about, history)]);
         assert!(html.contains("kill n1 &lt;leads s1&gt;") && html.contains("I1: &quot;a&quot; &lt; b"), "{html}");

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use unibus_sim::plan::script::parse_duration;
 
 use super::fault::Chances;
 use super::floor::FloorConfig;
@@ -18,18 +19,6 @@ pub fn parse_seed(text: &str) -> Result<u64, String> {
         None => text.parse(),
     };
     parsed.map_err(|error| format!("{text:?} is not a seed: {error}"))
-}
-
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("found {text:?}, expected a number with a unit, such as 500ms, 3s or 2m");
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?);
-    let unit = match unit {
-        "ms" => Duration::from_millis(1),
-        "s" => Duration::from_secs(1),
-        "m" => Duration::from_secs(60),
-        _ => return Err(wrong()),
-    };
-    Ok(unit * number.parse::<u32>().map_err(|_| wrong())?)
 }
 
 pub(super) fn parse_fraction(text: &str) -> Result<f64, String> {

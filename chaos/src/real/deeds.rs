@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
+use unibus_sim::invariants::Violation;
 
 use super::fault::{Deed, Timed};
 use super::floor::{Floor, RealNode};
 use super::inspect::Watcher;
 use super::process;
-use crate::invariants::Violation;
 
 /// Longest wait until a node is ready.
 const READY_PATIENCE: Duration = Duration::from_secs(60);

@@ -16,13 +16,13 @@ use unibus_client::proto::files::Identity;
 use unibus_client::{Client, ClientConfig, TokioPlatform};
 use unibus_proto::id::{Handle, NodeId};
 use unibus_proto::v1::DeviceKind;
+use unibus_sim::sim::random::Random;
 
 use super::clock::FakeClock;
 use super::disk::LoopDisk;
 use super::memory::MemoryGroup;
 use super::process::{self, NodeProcess, Program};
 use super::switch::{Port, Switch};
-use crate::sim::random::Random;
 
 /// Time for which the SDK retries. It is longer than any fault, so that every call gets through.
 const PATIENCE: Duration = Duration::from_secs(90);

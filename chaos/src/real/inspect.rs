@@ -13,10 +13,9 @@ use unibus_client::Client;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::stored::segment::{last_segment, rewrite_number};
 use unibus_raft_store::segment::segment_id;
-
-use crate::history::Status;
-use crate::history::record::Recorder;
-use crate::invariants::Violation;
+use unibus_sim::history::Status;
+use unibus_sim::history::record::Recorder;
+use unibus_sim::invariants::Violation;
 
 /// Longest time after healing until all replicas have applied the log up to one index.
 const CONVERGE: Duration = Duration::from_secs(30);

@@ -1,8 +1,7 @@
 //! Latency of publishes. Pure.
 
 use serde_json::{Value, json};
-
-use crate::history::History;
+use unibus_sim::history::History;
 
 /// Latency of publishes, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

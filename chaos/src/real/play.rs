@@ -8,21 +8,48 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use unibus_proto::id::{GroupId, NodeId};
+use unibus_sim::clients::registers::OTHERS;
+use unibus_sim::history::History;
+use unibus_sim::invariants::Violation;
+use unibus_sim::plan::script::{Kind, Moment, Script, Whom};
+use unibus_sim::sim::random::Random;
 
 use super::floor::FloorConfig;
-use super::gap;
 use super::load::{LoadConfig, MIXED};
+use super::memory::MemoryGroup;
 use super::scenarios::reads::Reading;
 use super::stage::{Compared, Stage};
-use crate::clients::registers::OTHERS;
-use crate::history::History;
-use crate::invariants::Violation;
-use crate::plan::script::{Kind, Moment, Script, Whom};
-use crate::sim::random::Random;
+use super::switch::Link;
+use super::{clock, gap};
 use ongoing::Ongoing;
 
 const ROOMS: u64 = 8;
 const LOAD: LoadConfig = LoadConfig { writers: 8, rate: 500, body_bytes_max: 16_384, depths: MIXED };
+
+/// Reason why a fault cannot be applied to real processes on such a floor.
+fn missing_for_processes(kind: Kind, floor: &FloorConfig) -> Option<String> {
+    match kind {
+        Kind::Clock => clock::library().err(),
+        Kind::OtherVersion if floor.other_binary.is_none() => Some("--other-binary names no node to run".into()),
+        Kind::TightMemory => MemoryGroup::new("try").err(),
+        _ => None,
+    }
+}
+
+/// The effect of a fault on a link from a node, or to it.
+fn link(kind: Kind, is_from: bool) -> Option<Link> {
+    let millis = Duration::from_millis;
+    match kind {
+        Kind::Isolate => Some(Link { cut: true, ..Link::default() }),
+        Kind::Deaf => Some(Link { cut: !is_from, ..Link::default() }),
+        Kind::Loss => Some(Link { lost: 200_000, ..Link::default() }),
+        Kind::Delay => {
+            Some(Link { delay: (millis(10), millis(60)), twice: 100_000, altered: 1_000, ..Link::default() })
+        }
+        Kind::SlowLink => Some(Link { rate: 256_000 / 8, ..Link::default() }),
+        _ => None,
+    }
+}
 
 /// Result of a scenario.
 pub struct Played {
@@ -85,9 +112,9 @@ impl Played {
 
 /// Plays a scenario. An error means that the harness failed.
 pub async fn run(script: &Script, seed: u64, floor: &FloorConfig) -> Result<Played, String> {
-    let has_switch = script.fault.iter().any(|fault| fault.kind.link(true).is_some());
+    let has_switch = script.fault.iter().any(|fault| link(fault.kind, true).is_some());
     let kinds: BTreeSet<Kind> = script.fault.iter().map(|fault| fault.kind).collect();
-    let cannot = |kind: Kind| Some((kind, kind.missing_for_processes(floor)?));
+    let cannot = |kind: Kind| Some((kind, missing_for_processes(kind, floor)?));
     let skipped: BTreeMap<Kind, String> = kinds.iter().copied().filter_map(cannot).collect();
     let has = |kind| kinds.contains(&kind) && !skipped.contains_key(&kind);
     let (has_clocks, has_memory_groups) = (has(Kind::Clock), has(Kind::TightMemory));

@@ -7,6 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use unibus_sim::clients::keys::{Exchange, TAKERS, device_of};
+use unibus_sim::history::{History, Outcome};
+use unibus_sim::invariants::{self, Violation};
+use unibus_sim::sim::random::Random;
 
 use super::fault::{Chances, RoundPlan};
 use super::floor::FloorConfig;
@@ -14,10 +18,6 @@ use super::load::{Load, LoadConfig};
 use super::report::PowerReport;
 use super::stage::Stage;
 use super::{gap, reading};
-use crate::clients::keys::{Exchange, TAKERS, device_of};
-use crate::history::{History, Outcome};
-use crate::invariants::{self, Violation};
-use crate::sim::random::Random;
 
 const ROOMS: u64 = 8;
 

@@ -7,8 +7,7 @@ use unibus_client::{Client, Start, SubscribeOptions};
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-
-use crate::history::{Entry, History, record};
+use unibus_sim::history::{Entry, History, record};
 
 /// Longest read: one that takes longer hangs.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -102,11 +101,12 @@ pub fn note(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::{NODES, ROOM, entry, publish};
-    use crate::invariants;
+    use unibus_sim::history::testing::{NODES, ROOM, entry, publish};
+    use unibus_sim::invariants;
 
     fn history(read: [&[u64]; 2], begins: &BTreeMap<RoomId, Sequence>) -> History {
-        let mut history = History { publishes: vec![publish(1)], ..History::default() };
+        let mut history = History::default();
+        history.publishes = vec![publish(1)];
         for (node, sequences) in NODES.into_iter().zip(read) {
             let entries: Vec<_> = sequences.iter().copied().map(entry).collect();
             let read = (!entries.is_empty()).then_some((ROOM, entries)).into_iter().collect();

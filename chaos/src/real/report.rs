@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use unibus_sim::invariants::Violation;
 
 use super::power::PowerConfig;
 use super::stage::Compared;
-use crate::invariants::Violation;
 
 /// Results of rounds of power cuts.
 #[derive(Debug)]

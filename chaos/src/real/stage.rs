@@ -7,6 +7,8 @@ use std::time::Duration;
 use unibus_client::Client;
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::subject::SubjectFilter;
+use unibus_sim::history::record::Recorder;
+use unibus_sim::invariants::{self, Violation};
 
 use super::agreement;
 use super::deeds::Doing;
@@ -15,8 +17,6 @@ use super::floor::{Floor, FloorConfig, RealNode};
 use super::inspect::{SegmentCheck, Watcher, converge};
 use super::load::{Load, LoadConfig, create_rooms};
 use super::reading::{self, NodeReader};
-use crate::history::record::Recorder;
-use crate::invariants::{self, Violation};
 
 /// Prefix of the rooms of the load.
 pub const PREFIX: &str = "chaos";

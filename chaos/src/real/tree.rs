@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use unibus_sim::invariants::Violation;
+use unibus_sim::sim::random::Random;
 
 use super::fault::Deed;
 use super::floor::FloorConfig;
 use super::load::{Load, LoadConfig};
 use super::stage::{Compared, Stage};
-use crate::invariants::Violation;
-use crate::sim::random::Random;
 
 const ROOMS: u64 = 8;
 /// The node whose tables are damaged.

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use unibus_chaos::sim::random::Random;
+use unibus_sim::sim::random::Random;
 
 use crate::route::{
     Action, Batch, Content, Fault, Health, Keeping, Lie, NodeChange, Place, Protection, Reading, Role, Rooting, Route,

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
-use unibus_chaos::backups::Saved;
-use unibus_chaos::sim::executor::Domain;
-use unibus_chaos::sim::hub::Endpoint;
-use unibus_chaos::sim::random::Random;
-use unibus_chaos::sim::runtime::Handle;
 use unibus_client::state::{Lock, RoomState};
 use unibus_client::{Error, ErrorCode, Position, Received, RoomPublisher, Start, Unibus};
 use unibus_proto::files::Identity;
 use unibus_proto::id::RoomId;
+use unibus_sim::backups::Saved;
+use unibus_sim::sim::executor::Domain;
+use unibus_sim::sim::hub::Endpoint;
+use unibus_sim::sim::random::Random;
+use unibus_sim::sim::runtime::Handle;
 
 use crate::coverage::api;
 use crate::model::{Fate, Model, Number, Room, Sent, body_of, number_of};

@@ -1,13 +1,10 @@
-//! Streams between the nodes: framing, QUIC, the acceptor of streams that peers open, and the requests that nodes
-//! send each other.
+//! Streams between the nodes: framing and QUIC.
 
 mod compression;
 mod congestion;
 mod driver;
-pub mod exchange;
 pub mod frame;
 mod incoming;
-pub mod link;
 mod paths;
 pub mod quic;
 mod refusals;
@@ -15,22 +12,4 @@ mod screen;
 pub mod stream;
 mod transport;
 
-/// Silence after which a peer that another node still hears is cut off, and not dead. Until then, that node may not
-/// have noticed its death.
-pub(crate) const CUT_SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// Describes a broken link between two running nodes, each given by its name and peer address.
-pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
-    let (first, first_address) = one.min(other);
-    let (second, second_address) = one.max(other);
-    let mut ports =
-        [first_address, second_address].map(|address| address.rsplit(':').next().unwrap_or(address)).to_vec();
-    ports.dedup();
-    format!(
-        "{first} and {second} cannot reach each other on UDP {}; let the firewalls pass UDP between {first_address} \
-         and {second_address} in both directions",
-        ports.join(" and ")
-    )
-}
-
-pub(crate) use refusals::OTHER_ID;
+pub use unibus_broker_core::cluster::peer::{exchange, link};

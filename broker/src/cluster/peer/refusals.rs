@@ -7,17 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use unibus_broker_core::cluster::peer::OTHER_ID;
 
-use crate::env::listen::source;
+use crate::api::connection::source;
 
 const PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of warnings per period: about 10 MB of log a day.
 const WARNINGS_MAX: usize = 30;
 /// Maximum for one source, so that a flood does not hide a peer with a wrong certificate.
 const SOURCE_WARNINGS_MAX: usize = 5;
-/// The words of a peer that has dialled another id at this address, as the search for spares does. That peer reports
-/// the failure itself if it matters.
-pub(crate) const OTHER_ID: &str = "certificate not valid for name";
 
 /// The times and sources of the last period's warnings.
 #[derive(Default)]

@@ -18,7 +18,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Notify;
 use unibus_proto::id::NodeId;
 
-use crate::env::listen::source;
+use crate::api::connection::source;
 
 /// Time after which the budgets are renewed.
 const PERIOD: Duration = Duration::from_secs(1);

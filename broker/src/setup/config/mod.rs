@@ -24,6 +24,8 @@ mod keys;
 mod store;
 
 pub use store::StoreSection;
+pub use unibus_broker_core::certificates::files::TlsFiles;
+pub use unibus_broker_core::service::Quota;
 
 pub use effective::effective;
 pub use keys::{CLUSTER_KEYS, ENV_PREFIX, NODE_KEYS, Override, env_overrides, own_overrides, parse};
@@ -132,42 +134,6 @@ pub struct Listen {
     pub client: String,
     /// Health and metrics (TCP, loopback only).
     pub admin: String,
-}
-
-/// Key and certificate files; relative to `node.toml`.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, default)]
-#[allow(missing_docs)]
-pub struct TlsFiles {
-    pub peer_cert: PathBuf,
-    pub peer_key: PathBuf,
-    pub peer_ca: PathBuf,
-    pub client_cert: PathBuf,
-    pub client_key: PathBuf,
-    pub client_ca: PathBuf,
-    pub sign_key: PathBuf,
-}
-
-impl TlsFiles {
-    /// The paths of all files.
-    pub(crate) fn all(&self) -> [PathBuf; 7] {
-        let Self { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, sign_key } = self.clone();
-        [peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, sign_key]
-    }
-}
-
-impl Default for TlsFiles {
-    fn default() -> Self {
-        Self {
-            peer_cert: "peer.crt".into(),
-            peer_key: "peer.key".into(),
-            peer_ca: "peer-ca.crt".into(),
-            client_cert: "client.crt".into(),
-            client_key: "client.key".into(),
-            client_ca: "client-ca.crt".into(),
-            sign_key: "sign.key".into(),
-        }
-    }
 }
 
 /// Timing of Raft.
@@ -280,15 +246,6 @@ impl MetricsSection {
         };
         self.rooms.iter().map(checked).collect()
     }
-}
-
-/// Limits per user and second.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Quota {
-    /// Messages per second; `None`: no limit.
-    pub messages: Option<u64>,
-    /// Bytes of headers and bodies per second; `None`: no limit.
-    pub bytes: Option<u64>,
 }
 
 impl LimitsSection {

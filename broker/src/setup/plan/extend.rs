@@ -16,9 +16,9 @@ use super::folder::{NewNode, Start, replace_file};
 use super::spares::Spare;
 use super::staging::Staging;
 use super::{ClusterFile, Host, Plan, PlanError, PlanNode, Tuning, mint_node, renew};
+use crate::setup::bundle::LEDGER;
 use crate::setup::config::{self, NodeSection};
 
-pub(super) const LEDGER: &str = "ca/nodes.toml";
 const LEDGER_NAME: &str = "nodes.toml";
 const LEDGER_HEAD: &str = "# All nodes that were ever minted for this cluster: ids are never used again.\n";
 

@@ -7,12 +7,12 @@ use unibus_proto::files::PublicCard;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 
-use super::extend::{FirstAdmin, LEDGER, Ledger, invalid};
+use super::extend::{FirstAdmin, Ledger, invalid};
 use super::folder::create_dir;
 use super::spares::Spare;
 use super::staging::Staging;
 use super::{Folder, PlanError, folders, renew};
-use crate::setup::bundle::Bundle;
+use crate::setup::bundle::{Bundle, LEDGER};
 use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
 use crate::setup::tls;

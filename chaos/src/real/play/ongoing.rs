@@ -3,8 +3,9 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::history::{History, Hit};
-use crate::plan::script::{CLOCK_WRONG_BY, Kind};
+use unibus_sim::history::{History, Hit};
+use unibus_sim::plan::script::{CLOCK_WRONG_BY, Kind};
+
 use crate::real::fault::Deed;
 use crate::real::stage::Stage;
 use crate::real::turns::{Halt, Turns};
@@ -156,7 +157,7 @@ async fn start_version(stage: &mut Stage, at: usize, other: bool) -> Result<(), 
 /// Applies a network fault to the links of `nodes`, or restores them if there is none.
 fn change_links(stage: &Stage, nodes: &[usize], kind: Option<Kind>) {
     let Some(switch) = &stage.floor.switch else { return };
-    let link = |is_from| kind.and_then(|kind| kind.link(is_from)).unwrap_or_default();
+    let link = |is_from| kind.and_then(|kind| super::link(kind, is_from)).unwrap_or_default();
     for node in nodes {
         for other in (0..stage.floor.nodes.len()).filter(|other| other != node) {
             switch.set((*node, other), link(true));
@@ -173,14 +174,15 @@ fn sent_and_acked(history: &History, within: Range<u64>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::publish;
-    use crate::history::{Outcome, Publish};
+    use unibus_sim::history::testing::publish;
+    use unibus_sim::history::{Outcome, Publish};
 
     #[test]
     fn only_what_was_sent_without_a_majority_counts_against_it() {
         let acked = |began, at| Publish { began, outcome: Outcome::Acked { at, sequence: 1 }, ..publish(1) };
         let publishes = vec![acked(5, 12), acked(15, 25), acked(11, 19)];
-        let history = History { publishes, ..History::default() };
+        let mut history = History::default();
+        history.publishes = publishes;
         assert_eq!(sent_and_acked(&history, 10..20), 1, "the others were sent before or acknowledged after");
     }
 }

@@ -10,8 +10,8 @@ use unibus_client::{Client, Consumer, Start};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{ConsumerSettings, RoomRetention};
+use unibus_sim::invariants::Violation;
 
-use crate::invariants::Violation;
 use crate::real::floor::FloorConfig;
 use crate::real::gap;
 use crate::real::load::{LoadConfig, create_rooms, create_rooms_with};

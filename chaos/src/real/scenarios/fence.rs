@@ -12,14 +12,14 @@ use unibus_client::{Client, Item, Start, SubscribeOptions};
 use unibus_proto::id::GroupId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::UserRole;
+use unibus_sim::clients::fence::Access;
+use unibus_sim::history::record::Recorder;
+use unibus_sim::invariants::Violation;
+use unibus_sim::sim::random::Random;
 
-use crate::clients::fence::Access;
-use crate::history::record::Recorder;
-use crate::invariants::Violation;
 use crate::real::floor::{FloorConfig, identity};
 use crate::real::load::LoadConfig;
 use crate::real::stage::{Compared, PREFIX, Stage};
-use crate::sim::random::Random;
 
 const ROOMS: u64 = 8;
 const EVE: &str = "eve";

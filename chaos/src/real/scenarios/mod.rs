@@ -14,8 +14,9 @@ pub mod short_lived;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use unibus_sim::plan::script::parse_duration;
 
-use super::args::{Nodes, parse_duration, parse_fraction, parse_seed};
+use super::args::{Nodes, parse_fraction, parse_seed};
 use super::load::{LoadConfig, MIXED};
 use super::tree::TreeConfig;
 use abuse::AbuseConfig;

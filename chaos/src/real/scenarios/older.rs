@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use unibus_sim::invariants::Violation;
 
-use crate::invariants::Violation;
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;
 use crate::real::load::LoadConfig;

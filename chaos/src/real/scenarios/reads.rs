@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use unibus_client::Client;
 use unibus_proto::id::GroupId;
+use unibus_sim::clients::registers::{Owned, READERS, Registry};
+use unibus_sim::history::registers::Kind;
+use unibus_sim::invariants::{Violation, registers};
+use unibus_sim::sim::random::Random;
 
-use crate::clients::registers::{Owned, READERS, Registry};
-use crate::history::registers::Kind;
-use crate::invariants::{Violation, registers};
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;
 use crate::real::stage::Stage;
-use crate::sim::random::Random;
 
 /// Number of requests that wait in the node when it is resumed, and the time that they have to get there.
 const WAITING: usize = 16;

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_raft_store::file_hash::BLOCK_BYTES;
 use unibus_raft_store::wal::frame::{Record, decode_head, payload_offset};
+use unibus_sim::invariants::Violation;
+use unibus_sim::sim::random::Random;
 
-use crate::invariants::Violation;
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;
 use crate::real::load::{Load, LoadConfig};
 use crate::real::stage::{Compared, Stage};
-use crate::sim::random::Random;
 
 const ROOMS: u64 = 8;
 /// The node whose files of one kind are damaged.

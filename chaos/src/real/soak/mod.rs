@@ -8,15 +8,15 @@ mod vitals;
 use std::time::{Duration, Instant};
 
 use unibus_proto::v1::{RoomPolicy, RoomRetention};
+use unibus_sim::history::History;
+use unibus_sim::plan::script::Kind;
+use unibus_sim::sim::random::Random;
 
 use super::floor::FloorConfig;
 use super::latency::Latency;
 use super::load::{Load, LoadConfig, ONE_AT_A_TIME, create_rooms_with};
 use super::play::ongoing::Ongoing;
 use super::stage::{PREFIX, Stage};
-use crate::history::History;
-use crate::plan::script::Kind;
-use crate::sim::random::Random;
 pub use report::{Round, SoakReport};
 use vitals::{Vitals, disk_sync};
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use unibus_sim::invariants::Violation;
 
 use super::vitals::{Vitals, later, median, slope};
-use crate::invariants::Violation;
 use crate::real::latency::Latency;
 use crate::real::stage::Compared;
 

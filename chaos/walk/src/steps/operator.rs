@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use unibus_chaos::backups::{self, Saved};
-use unibus_chaos::plan::healing::SILENCE_MS;
-use unibus_chaos::sim::grpc::authority_signature;
 use unibus_client::Platform;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, Right, UserRole, UserStatus};
+use unibus_sim::backups::{self, Saved};
+use unibus_sim::plan::healing::SILENCE_MS;
+use unibus_sim::sim::grpc::authority_signature;
 
 use super::consumers::all_rooms;
 use crate::coverage::api;

@@ -7,8 +7,8 @@ use http::HeaderMap;
 use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
-use unibus_chaos::sim::random::{Random, hash_bytes, mix};
 use unibus_proto::v1::GetDeviceListResponse;
+use unibus_sim::sim::random::{Random, hash_bytes, mix};
 
 use super::schema::{Field, Rpc, Value, edit, split, visit};
 use crate::route::{Lie, Place, Tactic, User};

@@ -15,9 +15,9 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tower::Service;
-use unibus_chaos::sim::grpc::{SimChannel, SimPlatform};
 use unibus_client::{BoxError, Platform};
 use unibus_proto::progress;
+use unibus_sim::sim::grpc::{SimChannel, SimPlatform};
 
 use self::liar::{Forgery, Liar};
 use self::schema::{Rpc, SCHEMA};

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_chaos::sim::random::hash_bytes;
 use unibus_client::RoomSettings;
 use unibus_proto::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp, UserCertificate};
+use unibus_sim::sim::random::hash_bytes;
 
 use crate::model::Number;
 use crate::route::Place;

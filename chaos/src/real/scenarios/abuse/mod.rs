@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use unibus_sim::invariants::Violation;
 
-use crate::invariants::Violation;
 use crate::real::floor::FloorConfig;
 use crate::real::load::LoadConfig;
 use crate::real::stage::{Compared, Stage};

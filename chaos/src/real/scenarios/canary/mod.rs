@@ -15,14 +15,14 @@ use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, Subsc
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
+use unibus_sim::clients::backups;
+use unibus_sim::invariants::Violation;
+use unibus_sim::sim::random::Random;
 
 use super::canary::search::{Found, Search};
-use crate::clients::backups;
-use crate::invariants::Violation;
 use crate::real::fault::Deed;
 use crate::real::floor::{FloorConfig, minted};
 use crate::real::stage::Stage;
-use crate::sim::random::Random;
 
 mod keyrings;
 pub mod search;

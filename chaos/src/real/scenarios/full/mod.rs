@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use unibus_client::{Client, ClientEvent, Error, ErrorCode, Publisher};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::SubjectFilter;
+use unibus_sim::invariants::Violation;
 
-use crate::invariants::Violation;
 use crate::real::floor::FloorConfig;
 use crate::real::gap;
 use crate::real::load::{Load, LoadConfig, create_rooms};

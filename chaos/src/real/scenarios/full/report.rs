@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use unibus_sim::invariants::Violation;
 
-use crate::invariants::Violation;
 use crate::real::stage::Compared;
 
 /// Result of filling one or two disks.

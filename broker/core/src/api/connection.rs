@@ -1,0 +1,354 @@
+//! Accounting of client connections: their total, those of each user, those of each source that has not signed in,
+//! and the open requests on each connection. No sockets and no clock here; the client port and the gate call it.
+//!
+//! A connection belongs to nobody until its first request with a valid token. Until then it counts towards its
+//! source, so that one host that never signs in cannot keep the others out; from then on it counts towards the user.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::Handle;
+use unibus_proto::limits::{
+    CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, LONG_STREAMS_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX,
+};
+
+use crate::service::{Failure, Outcome, Presence};
+
+/// Most connections of one source (an IPv4 address, an IPv6 /64) that have not signed in: many clients start at once
+/// on one host, and each signs in within milliseconds.
+pub const NOT_SIGNED_IN_MAX: usize = 128;
+/// Most users of one connection: a gateway may speak for several.
+const USERS_MAX: usize = 64;
+/// Most concurrent sign-ins on one connection: each may be as large as a device list.
+const SIGN_INS_MAX: usize = 4;
+/// Most open requests of one connection that need no sign-in: health and reflection.
+const PUBLIC_MAX: usize = 64;
+/// Retry hint when a connection has too many concurrent sign-ins.
+const SIGN_IN_HINT: Duration = Duration::from_millis(200);
+
+/// The source of an address: an IPv4 address itself, or the /64 around an IPv6 address, as one host may have all of
+/// it.
+#[doc(hidden)]
+pub fn source(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX))),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
+
+/// The connections of a port.
+pub struct Connections {
+    total_max: usize,
+    per_user_max: usize,
+    state: Mutex<State>,
+}
+
+impl Default for Connections {
+    fn default() -> Self {
+        Self::new(CONNECTIONS_PER_USER_MAX)
+    }
+}
+
+#[derive(Default)]
+struct State {
+    open: usize,
+    not_signed_in: BTreeMap<IpAddr, usize>,
+    by_user: BTreeMap<Handle, usize>,
+}
+
+/// One connection, in the extensions of its requests. Counted until its last clone is dropped.
+#[derive(Clone)]
+pub struct Connection(Arc<Inner>);
+
+struct Inner {
+    table: Arc<Connections>,
+    source: IpAddr,
+    is_signed_in: AtomicBool,
+    users: Mutex<Vec<Handle>>,
+    sign_ins: AtomicUsize,
+    public: Arc<Semaphore>,
+    long_streams: Arc<Semaphore>,
+    reads: Arc<Semaphore>,
+    first_feed_at: OnceLock<Duration>,
+    presence: Arc<Presence>,
+}
+
+impl Connections {
+    /// Creates an empty table, with the maximum number of connections per user.
+    pub fn new(per_user_max: usize) -> Self {
+        Self { total_max: CONNECTIONS_MAX, per_user_max, state: Mutex::default() }
+    }
+
+    /// Sets the maximum number of all connections, for a process that may open only few files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limited_to(self, total_max: usize) -> Self {
+        Self { total_max, ..self }
+    }
+
+    /// Counts a new connection; the error is the reason for refusing it.
+    pub fn open(self: &Arc<Self>, address: IpAddr) -> Result<Connection, String> {
+        let source = source(address);
+        let mut state = self.state();
+        if state.open >= self.total_max {
+            return Err(format!("{} connections are open", state.open));
+        }
+        let waiting = state.not_signed_in.entry(source).or_default();
+        if *waiting >= NOT_SIGNED_IN_MAX {
+            return Err(format!(
+                "{NOT_SIGNED_IN_MAX} connections from {source} have not signed in yet, which is the limit for \
+                     one source address"
+            ));
+        }
+        *waiting += 1;
+        state.open += 1;
+        Ok(Connection(Arc::new(Inner {
+            table: Arc::clone(self),
+            source,
+            is_signed_in: AtomicBool::new(false),
+            users: Mutex::default(),
+            sign_ins: AtomicUsize::new(0),
+            public: Arc::new(Semaphore::new(PUBLIC_MAX)),
+            long_streams: Arc::new(Semaphore::new(LONG_STREAMS_PER_CONNECTION_MAX)),
+            reads: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
+            first_feed_at: OnceLock::new(),
+            presence: Arc::default(),
+        })))
+    }
+
+    /// Number of open connections.
+    pub fn count(&self) -> usize {
+        self.state().open
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+}
+
+impl State {
+    fn no_longer_waits(&mut self, source: IpAddr) {
+        decrement(&mut self.not_signed_in, &source);
+    }
+}
+
+impl Connection {
+    /// The source: an IPv4 address, or an IPv6 /64.
+    pub fn source(&self) -> IpAddr {
+        self.0.source
+    }
+
+    /// Notes that a stream which the node feeds begins at `now`, and returns the time since the first one began.
+    pub(super) fn note_feed(&self, now: Duration) -> Duration {
+        now.saturating_sub(*self.0.first_feed_at.get_or_init(|| now))
+    }
+
+    /// The consumers that the connection works for.
+    pub(super) fn presence(&self) -> &Arc<Presence> {
+        &self.0.presence
+    }
+
+    /// The users who have signed in at the same port, with their numbers of connections.
+    pub fn users_of_port(&self) -> BTreeMap<Handle, usize> {
+        self.0.table.state().by_user.clone()
+    }
+
+    /// Returns true if a user has shown a valid token on the connection.
+    pub fn is_signed_in(&self) -> bool {
+        self.0.is_signed_in.load(Ordering::Acquire)
+    }
+
+    /// Records a request of a signed-in user; the first one counts the connection towards that user.
+    pub fn used_by(&self, user: &Handle) -> Outcome<()> {
+        let mut users = self.0.users.lock();
+        if users.contains(user) {
+            return Ok(());
+        }
+        if users.len() >= USERS_MAX {
+            let message =
+                format!("this connection has reached its limit of {USERS_MAX} users; open another connection");
+            return Err(Failure::new(ErrorCode::QuotaExceeded, message));
+        }
+        let mut state = self.0.table.state();
+        let count = state.by_user.entry(user.clone()).or_default();
+        if *count >= self.0.table.per_user_max {
+            let message = format!(
+                "user {user} has {count} connections to this node, which is the limit per user; \
+                 use another node, close some connections, or raise limits.user_connections in the node's configuration"
+            );
+            return Err(Failure::new(ErrorCode::Draining, message));
+        }
+        *count += 1;
+        users.push(user.clone());
+        if !self.0.is_signed_in.swap(true, Ordering::AcqRel) {
+            state.no_longer_waits(self.0.source);
+        }
+        Ok(())
+    }
+
+    /// Admits a stream that lives as long as the caller wants. Some of the streams that HTTP/2 announces are reserved
+    /// for calls.
+    pub fn begin_stream(&self) -> Outcome<OwnedSemaphorePermit> {
+        self.0.long_streams.clone().try_acquire_owned().map_err(|_| {
+            let message = format!(
+                "{LONG_STREAMS_PER_CONNECTION_MAX} subscriptions and publish streams are open on this connection, \
+                 which is its limit; open another connection, or close some"
+            );
+            Failure::new(ErrorCode::QuotaExceeded, message)
+        })
+    }
+
+    /// Admits a request that needs no sign-in.
+    pub fn begin_public(&self) -> Outcome<OwnedSemaphorePermit> {
+        self.0.public.clone().try_acquire_owned().map_err(|_| {
+            let message = format!(
+                "this connection has reached its limit of {PUBLIC_MAX} open health and reflection requests; close \
+                 some of them"
+            );
+            Failure::new(ErrorCode::QuotaExceeded, message)
+        })
+    }
+
+    /// Waits until the message of a request may be read. A message takes memory from its first byte on, so only a few
+    /// are read at a time; the requests that were read may all wait for their answers.
+    pub async fn begin_reading(&self) -> Option<OwnedSemaphorePermit> {
+        self.0.reads.clone().acquire_owned().await.ok()
+    }
+
+    /// Admits a request that needs no token, unless too many are under way.
+    pub fn begin_sign_in(&self) -> Outcome<SignInPermit> {
+        let permit = SignInPermit(self.clone());
+        if self.0.sign_ins.fetch_add(1, Ordering::AcqRel) < SIGN_INS_MAX {
+            return Ok(permit);
+        }
+        let message = format!(
+            "sign-in: this connection has reached its limit of {SIGN_INS_MAX} concurrent sign-ins; \
+                               wait for them to finish"
+        );
+        Err(Failure::new(ErrorCode::Overloaded, message).after(SIGN_IN_HINT))
+    }
+}
+
+/// A sign-in that is under way; ends on drop.
+pub struct SignInPermit(Connection);
+
+impl Drop for SignInPermit {
+    fn drop(&mut self) {
+        self.0.0.sign_ins.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        let mut state = self.table.state();
+        state.open -= 1;
+        if !*self.is_signed_in.get_mut() {
+            state.no_longer_waits(self.source);
+        }
+        for user in self.users.get_mut().drain(..) {
+            decrement(&mut state.by_user, &user);
+        }
+    }
+}
+
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+    if let Some(count) = counts.get_mut(key) {
+        *count -= 1;
+        if *count == 0 {
+            counts.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    fn user(name: &str) -> Handle {
+        name.parse().expect("a handle")
+    }
+
+    #[test]
+    fn a_user_has_a_bounded_number_of_connections_and_gets_them_back() {
+        let table = Arc::new(Connections::default());
+        let open = || table.open(address("10.0.0.1")).expect("room for it");
+        let mut held: Vec<Connection> = (0..CONNECTIONS_PER_USER_MAX).map(|_| open()).collect();
+        held.iter().for_each(|connection| connection.used_by(&user("alice")).expect("within the limit"));
+        let one_more = open();
+        assert_eq!(one_more.used_by(&user("alice")).expect_err("over it").code, ErrorCode::Draining, "go elsewhere");
+        assert!(!one_more.is_signed_in(), "a refusal is no sign-in");
+        one_more.used_by(&user("bob")).expect("another user");
+        let users = [(user("alice"), CONNECTIONS_PER_USER_MAX), (user("bob"), 1)];
+        assert_eq!(one_more.users_of_port(), users.into());
+        held[0].used_by(&user("alice")).expect("counted already");
+        held.pop();
+        one_more.used_by(&user("alice")).expect("one was closed");
+        drop((held, one_more));
+        assert_eq!(table.count(), 0);
+        assert!(table.state().by_user.is_empty() && table.state().not_signed_in.is_empty());
+    }
+
+    #[test]
+    fn a_raised_limit_admits_500_replicas_and_its_refusal_names_the_setting() {
+        let table = Arc::new(Connections::new(500));
+        let connect = || {
+            let connection = table.open(address("10.0.0.1")).expect("room for it");
+            connection.used_by(&user("alice")).map(|()| connection)
+        };
+        let _held: Vec<Connection> = (0..500).map(|_| connect().expect("within the limit")).collect();
+
+        let refusal = format!("{:?}", connect().err());
+        assert!(refusal.contains("has 500 connections") && refusal.contains("limits.user_connections"), "{refusal}");
+    }
+
+    #[test]
+    fn a_source_that_never_signs_in_keeps_no_other_out() {
+        let table = Arc::new(Connections::default());
+        let silent: Vec<_> = (0..NOT_SIGNED_IN_MAX).map(|n| table.open(address(&format!("2001:db8::{n:x}")))).collect();
+        assert!(table.open(address("2001:db8::ffff:1")).is_err(), "the same /64");
+        let other = table.open(address("2001:db8:0:1::1")).expect("another /64");
+        silent[0].as_ref().expect("open").used_by(&user("alice")).expect("signed in");
+        table.open(address("2001:db8::1")).expect("one of them signed in");
+        assert_eq!(source(address("::ffff:10.1.2.3")), address("10.1.2.3"));
+        drop(other);
+    }
+
+    #[test]
+    fn the_connections_of_a_node_are_bounded() {
+        let table = Arc::new(Connections::default());
+        let open = |n: usize| table.open(address(&format!("10.0.{}.{}", n / 100, n % 100)));
+        let held: Vec<_> = (0..CONNECTIONS_MAX).map(open).collect::<Result<_, _>>().expect("room for all");
+        assert!(open(0).is_err_and(|why| why.contains("2000")));
+        drop(held);
+        open(0).expect("they were closed");
+    }
+
+    #[test]
+    fn one_stream_too_many_is_refused_at_once() {
+        let connection = Arc::new(Connections::default()).open(address("10.0.0.1")).expect("room");
+        let mut streams: Vec<_> =
+            (0..LONG_STREAMS_PER_CONNECTION_MAX).map(|_| connection.begin_stream().expect("room")).collect();
+        assert_eq!(connection.begin_stream().expect_err("full").code, ErrorCode::QuotaExceeded);
+        streams.pop();
+        drop(connection.begin_stream().expect("one ended"));
+    }
+
+    #[test]
+    fn few_sign_ins_of_a_connection_are_under_way() {
+        let connection = Arc::new(Connections::default()).open(address("10.0.0.1")).expect("room");
+        let mut permits: Vec<_> = (0..SIGN_INS_MAX).map(|_| connection.begin_sign_in().expect("room")).collect();
+        assert_eq!(connection.begin_sign_in().err().expect("full").code, ErrorCode::Overloaded);
+        permits.pop();
+        connection.begin_sign_in().expect("one ended");
+    }
+}

@@ -1,0 +1,121 @@
+//! A node bundle: the files of a plan that its nodes need, as one line of text.
+//!
+//! The line is `unibus.nodes.v1.` and then unpadded URL-safe base64 of a JSON object from paths to contents, which is
+//! followed by the first bytes of its SHA-256.
+//!
+//! A bundle is read like a folder: `nodes.bundle/n1/peer.key` names a file in it. Configuration and certificates are
+//! therefore loaded, checked and watched by the same code in both cases, and no secret is unpacked to a disk.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use unibus_proto::files::holds_secret;
+use unibus_proto::id::ClusterId;
+use unibus_proto::input::text;
+use unibus_proto::signed::sha256;
+use zeroize::{Zeroize, Zeroizing};
+
+/// Path of the list of all nodes, in a plan and in a bundle.
+pub const LEDGER: &str = "ca/nodes.toml";
+/// The beginning of a bundle of any version.
+const FAMILY: &str = "unibus.nodes.";
+const PREFIX: &str = "unibus.nodes.v1.";
+/// Length of the checksum. It detects accidents, such as a line that was cut off, and is no signature.
+const CHECKSUM_BYTES: usize = 4;
+
+/// The files of a bundle, by their paths in the plan.
+#[derive(Default)]
+pub struct Bundle(BTreeMap<PathBuf, String>);
+
+impl Drop for Bundle {
+    fn drop(&mut self) {
+        self.0.values_mut().for_each(Zeroize::zeroize);
+    }
+}
+
+impl Bundle {
+    /// Reads a bundle, which may be in quotes or wrapped. Errors never quote its text.
+    pub fn load(path: &Path) -> io::Result<Self> {
+        let text = text::decode(&Zeroizing::new(fs::read(path)?))?;
+        Self::parse(&text).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut line = Zeroizing::new(text.to_owned());
+        line.retain(|character| !character.is_whitespace() && !matches!(character, '"' | '\''));
+        let Some(encoded) = line.strip_prefix(PREFIX) else {
+            let found = match line.as_str() {
+                "" => "nothing",
+                _ if line.starts_with(FAMILY) => "a node bundle of another version",
+                _ if line.contains(PREFIX) => "other text before the bundle",
+                _ if line.contains("ENC[") => "a file that is still encrypted",
+                _ if holds_secret(text) => "the credentials of a user",
+                _ => "other text",
+            };
+            return Err(format!(
+                "found {found}, expected a line that begins with {PREFIX:?}, from `unibus-node plan --bundle FILE`"
+            ));
+        };
+        Self::decode(encoded).ok_or_else(|| {
+            "the bundle is cut off or altered: its checksum does not match; copy it again, or write it again with \
+             `unibus-node plan --out plan/ --bundle FILE`"
+                .into()
+        })
+    }
+
+    fn decode(encoded: &str) -> Option<Self> {
+        let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(encoded).ok()?);
+        let (json, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        if !sha256(json).starts_with(checksum) {
+            return None;
+        }
+        serde_json::from_slice(json).ok().map(Self)
+    }
+
+    /// Adds a file.
+    pub fn insert(&mut self, path: PathBuf, content: &str) {
+        self.0.insert(path, content.into());
+    }
+
+    /// The names of the nodes whose folders the bundle holds.
+    pub fn names(&self) -> Vec<&str> {
+        self.0.keys().filter_map(|path| path.to_str()?.strip_suffix("/node.toml")).collect()
+    }
+
+    /// The content of the bundle's file.
+    pub fn to_line(&self) -> Zeroizing<String> {
+        let json = Zeroizing::new(serde_json::to_vec(&self.0).expect("paths from TOML are UTF-8"));
+        let bytes = Zeroizing::new([&json[..], &sha256(&json)[..CHECKSUM_BYTES]].concat());
+        let encoded = Zeroizing::new(URL_SAFE_NO_PAD.encode(&*bytes));
+        Zeroizing::new([PREFIX, &encoded, "\n"].concat())
+    }
+}
+
+/// The bundle that `path` leads into, if any.
+pub fn containing(path: &Path) -> Option<&Path> {
+    path.ancestors().skip(1).find(|above| above.is_file())
+}
+
+/// The file whose owner and mode protect `path`: its bundle, or else itself.
+pub fn on_disk(path: &Path) -> &Path {
+    containing(path).unwrap_or(path)
+}
+
+/// Reads a file from a folder or from a bundle.
+pub fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    let Some(file) = containing(path) else { return fs::read(path).map(Zeroizing::new) };
+    let bundle = Bundle::load(file)?;
+    match path.strip_prefix(file).ok().and_then(|inner| bundle.0.get(inner)) {
+        Some(content) => Ok(Zeroizing::new(content.as_bytes().to_vec())),
+        None => Err(io::Error::new(io::ErrorKind::NotFound, "the bundle has no such file")),
+    }
+}
+
+/// The cluster to which the bundle at `path` belongs; `None` if the bundle is damaged.
+pub fn cluster_id(path: &Path) -> Option<ClusterId> {
+    let ledger: toml::Table = toml::from_slice(&read(&path.join(LEDGER)).ok()?).ok()?;
+    ledger.get("cluster")?.as_str()?.parse().ok()
+}

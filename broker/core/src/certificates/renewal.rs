@@ -1,0 +1,358 @@
+//! The certificates of a node's ports, loaded at its start and whenever their files change. New connections use the
+//! new ones; open connections stay, except those between nodes when an authority is retired. If new files cannot be
+//! used, the log tells why and the old certificates stay in use.
+//!
+//! Authorities are replaced with overlap: a file may hold several, all of which are trusted.
+#![allow(clippy::disallowed_methods)] // Production only: the date and files.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ed25519_dalek::SigningKey;
+use parking_lot::{Mutex, RwLock};
+use rcgen::KeyPair;
+use unibus_proto::files::{PRIVATE_MODE, inherit_access, rewrite};
+use unibus_proto::id::{ClusterId, NodeId};
+use unibus_proto::input::text;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{FolderFile, NodeCertificate, RenewCertificatesRequest};
+use zeroize::Zeroizing;
+
+use super::bundle;
+use super::certs::{self, PeerName};
+use super::files::TlsFiles;
+use super::tls::{self, Material};
+
+/// Certificates and keys of both ports.
+pub struct Certificates {
+    /// For the peer port.
+    pub peer: Material,
+    /// For the client port.
+    pub client: rustls::ServerConfig,
+    /// Their dates and fingerprints, for operators.
+    pub told: Vec<NodeCertificate>,
+}
+
+impl Certificates {
+    /// The key for countersigning tokens that belongs to the key of the peer port.
+    fn sign_key(&self) -> SigningKey {
+        let input = Zeroizing::new([&b"unibus/node-sign-key/v1\0"[..], self.peer.key.secret_der()].concat());
+        SigningKey::from_bytes(&sha256(&input))
+    }
+}
+
+/// The place of a file's new content until all files are checked.
+fn staged(file: &Path) -> PathBuf {
+    format!("{}.renewed", file.display()).into()
+}
+
+/// The files of a node's certificates.
+#[derive(Clone)]
+pub struct CertificateSource {
+    /// The directory of the configuration.
+    pub dir: PathBuf,
+    /// The files, relative to it.
+    pub files: TlsFiles,
+    /// The node that the certificates must name.
+    pub node: NodeId,
+}
+
+impl CertificateSource {
+    /// Loads and checks the files; returns all problems at once. Without `cluster`, the cluster in the certificate is
+    /// not compared.
+    pub fn load(&self, cluster: Option<ClusterId>) -> Result<Certificates, Vec<String>> {
+        cluster.map_or(Ok(()), |cluster| self.check_bundle(cluster)).map_err(|why| vec![why])?;
+        let (files, mut problems, mut told) = (&self.files, Vec::new(), Vec::new());
+        let mut load = |what, cert, key, ca| {
+            let [cert, key, ca] = [cert, key, ca].map(|file: &PathBuf| self.dir.join(file));
+            let loaded = Material::load(&cert, &key, &ca).map_err(|error| error.to_string());
+            let checked = loaded.and_then(|material| Ok((describe(what, &material)?, material)));
+            checked.map_err(|why| problems.push(why)).ok()
+        };
+        let peer = load("peer", &files.peer_cert, &files.peer_key, &files.peer_ca);
+        let client = load("client", &files.client_cert, &files.client_key, &files.client_ca);
+        let (peer, client) = (
+            peer.map(|(about, material)| {
+                told.push(about);
+                let usable = tls::peer_server(&material).map(drop).map_err(|error| error.to_string());
+                let named = cluster.map_or(Ok(()), |cluster| self.check_name(cluster, &material));
+                problems.extend([usable, named].into_iter().filter_map(Result::err));
+                material
+            }),
+            client.and_then(|(about, material)| {
+                told.push(about);
+                tls::client_server(&material).map_err(|error| problems.push(error.to_string())).ok()
+            }),
+        );
+        match (peer, client) {
+            (Some(peer), Some(client)) if problems.is_empty() => Ok(Certificates { peer, client, told }),
+            _ => Err(problems),
+        }
+    }
+
+    /// Checks that the bundle with the files, if there is one, is that of `cluster`.
+    fn check_bundle(&self, cluster: ClusterId) -> Result<(), String> {
+        let Some(path) = bundle::containing(&self.dir) else { return Ok(()) };
+        match bundle::cluster_id(path) {
+            Some(found) if found != cluster => Err(format!(
+                "{} is the bundle of another cluster, {found}; deploy that of cluster {cluster}",
+                path.display()
+            )),
+            // Loading the files reports a damaged bundle.
+            _ => Ok(()),
+        }
+    }
+
+    fn check_name(&self, cluster: ClusterId, material: &Material) -> Result<(), String> {
+        let found = certs::peer_name(&material.chain[0]).map_err(|error| format!("tls.peer_cert: {error}"))?;
+        let expected = PeerName { cluster, node: self.node };
+        if found == expected {
+            return Ok(());
+        }
+        Err(format!(
+            "tls.peer_cert: found node {} of cluster {} in this certificate, expected node {} of cluster {cluster}; \
+             copy this node's own folder from the output of `unibus-node plan` to this host",
+            found.node, found.cluster, self.node
+        ))
+    }
+
+    /// Requests to certify the keys of the peer port and the client port.
+    pub fn requests(&self) -> Result<[Vec<u8>; 2], String> {
+        let request = |file: &PathBuf| {
+            let path = self.dir.join(file);
+            let text = tls::read_private_text(&path).map_err(|error| error.to_string())?;
+            let key = KeyPair::from_pem(&text::pem(&text));
+            let key = key.map_err(|error| format!("{}: {error}", path.display()))?;
+            certs::request(&key).map_err(|error| error.to_string())
+        };
+        Ok([request(&self.files.peer_key)?, request(&self.files.client_key)?])
+    }
+
+    /// Replaces the certificates and trusted authorities, for the same keys. If anything is wrong with the files,
+    /// nothing is changed. The node then loads them like files that an operator copied.
+    pub fn install(&self, cluster: ClusterId, files: &[FolderFile]) -> Result<(), String> {
+        self.install_with(cluster, files, None).map(drop)
+    }
+
+    /// Like [`install`](Self::install), and also replaces the keys of both ports if new ones are given.
+    fn install_with(
+        &self,
+        cluster: ClusterId,
+        files: &[FolderFile],
+        keys: Option<&[KeyPair; 2]>,
+    ) -> Result<Certificates, String> {
+        self.finish_interrupted()?;
+        self.discard_staged();
+        let certificates = self.stage(cluster, files, keys).inspect_err(|_| self.discard_staged())?;
+        self.move_staged()?;
+        Ok(certificates)
+    }
+
+    /// The files in the order in which they are staged and replaced. The replacement of the first commits a renewal.
+    fn paths(&self) -> [PathBuf; 6] {
+        let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &self.files;
+        [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].map(|file| self.dir.join(file))
+    }
+
+    /// Writes the new files beside the old ones, and checks them.
+    fn stage(
+        &self,
+        cluster: ClusterId,
+        files: &[FolderFile],
+        keys: Option<&[KeyPair; 2]>,
+    ) -> Result<Certificates, String> {
+        let mut contents = Vec::new();
+        for name in ["peer-ca.crt", "client-ca.crt", "peer.crt", "client.crt"] {
+            let file = files.iter().find(|file| file.name == name).ok_or_else(|| format!("{name} is missing"))?;
+            contents.push(Zeroizing::new(file.content.to_vec()));
+        }
+        contents.extend(keys.into_iter().flatten().map(|key| Zeroizing::new(key.serialize_pem().into_bytes())));
+        for (path, content) in self.paths().iter().zip(&contents) {
+            rewrite(&staged(path), content, PRIVATE_MODE).map_err(|error| {
+                format!(
+                    "write {}: {error}; if the node runs under systemd, let it write its certificates by adding \
+                     ReadWritePaths={} to its unit. If only its keys are read-only, pass --keep-keys",
+                    staged(path).display(),
+                    self.dir.display()
+                )
+            })?;
+            let inherited = fs::File::open(staged(path)).and_then(|fresh| inherit_access(&fresh, path));
+            inherited.map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+
+        let mut trial = self.clone();
+        let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &mut trial.files;
+        for file in [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].into_iter().take(contents.len())
+        {
+            *file = staged(file);
+        }
+        let renewed = trial.load(Some(cluster)).map_err(|found| found.join("; "))?;
+        self.check_vouched(cluster, &renewed.peer, &trial)?;
+        Ok(renewed)
+    }
+
+    fn discard_staged(&self) {
+        self.paths().iter().rev().for_each(|path| drop(fs::remove_file(staged(path))));
+    }
+
+    /// Moves the staged files into their places. The first move commits the renewal, so each is durable before the next.
+    fn move_staged(&self) -> Result<(), String> {
+        for path in self.paths().iter().filter(|path| staged(path).exists()) {
+            let moved = match fs::rename(staged(path), path) {
+                // `check-config` completes renewals too.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+                moved => moved,
+            };
+            let synced = moved.and_then(|()| fs::File::open(path.with_file_name("."))?.sync_all());
+            synced.map_err(|error| format!("replace {}: {error}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Completes a renewal that a crash has interrupted, which may have left a certificate without its key.
+    #[doc(hidden)]
+    pub fn finish_interrupted(&self) -> Result<(), String> {
+        if staged(&self.paths()[0]).exists() { Ok(()) } else { self.move_staged() }
+    }
+
+    /// Checks that an authority that the node already trusts has signed the new certificate, as the right to renew
+    /// certificates does not include the choice of authorities.
+    fn check_vouched(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
+        let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
+        tls::check_peer(peer, &trusted).map_err(|error| {
+            format!(
+                "the new peer.crt was rejected, because it was not issued by an authority that the node trusts \
+                     already: {error}"
+            )
+        })?;
+        let read = |file| fs::read(renewed.dir.join(file)).map_err(|error| error.to_string());
+        let trust = certs::trust_name(cluster, &read(&renewed.files.peer_ca)?, &read(&renewed.files.client_ca)?);
+        match certs::has_dns_name(&peer.chain[0], &trust) {
+            true => Ok(()),
+            false => Err("the new peer.crt was issued for different certificate authorities than the peer-ca.crt and \
+                 client-ca.crt that were sent with it; send all files unchanged from the same run of `unibus-node \
+                 plan --renew`"
+                .into()),
+        }
+    }
+
+    /// A hash that changes with the content of any of the files, also behind symbolic links.
+    #[doc(hidden)]
+    pub fn fingerprint(&self) -> [u8; 32] {
+        let hash = |path: PathBuf| sha256(&Zeroizing::new(fs::read(bundle::on_disk(&path)).unwrap_or_default()));
+        sha256(&self.paths().map(hash).concat())
+    }
+}
+
+/// Checks the dates of a certificate, and describes it.
+fn describe(what: &str, Material { chain, authorities, .. }: &Material) -> Result<NodeCertificate, String> {
+    let Some((leaf, Ok((_, parsed)))) = chain.first().map(|leaf| (leaf, x509_parser::parse_x509_certificate(leaf)))
+    else {
+        return Err(format!("tls.{what}_cert: the certificate cannot be parsed"));
+    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
+    let (from, to) = (parsed.validity().not_before, parsed.validity().not_after);
+    if from.timestamp() > now || to.timestamp() < now {
+        return Err(format!(
+            "tls.{what}_cert: the certificate has expired or is not valid yet: it is valid only from {from} to {to}; \
+             renew it, or correct the host's clock"
+        ));
+    }
+    let expires_ms = to.timestamp().unsigned_abs() * 1_000;
+    let issuers = chain[1..].iter().chain(authorities).filter_map(|it| x509_parser::parse_x509_certificate(it).ok());
+    let issuers = issuers.filter(|(_, issuer)| issuer.subject().as_raw() == parsed.issuer().as_raw());
+    let ends = issuers.map(|(_, issuer)| issuer.validity().not_after.timestamp().unsigned_abs() * 1_000);
+    let authority_expires_ms = ends.min().unwrap_or(0);
+    Ok(NodeCertificate {
+        port: what.into(),
+        expires_ms,
+        authority_expires_ms,
+        fingerprint: sha256(leaf).to_vec().into(),
+    })
+}
+
+/// The certificates in use and their files, for the API. Clones share all state.
+#[derive(Clone, Default)]
+pub struct InUse {
+    told: Arc<RwLock<Vec<NodeCertificate>>>,
+    source: Arc<OnceLock<CertificateSource>>,
+    is_bundled: Arc<OnceLock<bool>>,
+    sign_key: Arc<RwLock<Option<SigningKey>>>,
+    /// The new keys of both ports that were last offered for certification. The lock also keeps renewals apart.
+    offered: Arc<Mutex<Option<[KeyPair; 2]>>>,
+}
+
+impl InUse {
+    /// The certificates in use.
+    pub fn get(&self) -> Vec<NodeCertificate> {
+        self.told.read().clone()
+    }
+
+    /// The files through which the certificates can be renewed; simulated nodes have none.
+    pub fn source(&self) -> Option<&CertificateSource> {
+        self.source.get()
+    }
+
+    /// Returns true if the files are in a bundle, which the node cannot change.
+    #[doc(hidden)]
+    pub fn is_bundled(&self) -> bool {
+        self.is_bundled.get() == Some(&true)
+    }
+
+    /// Sets the files; only the first call counts.
+    pub fn set_source(&self, source: CertificateSource) {
+        self.is_bundled.set(bundle::containing(&source.dir).is_some()).ok();
+        self.source.set(source).ok();
+    }
+
+    /// Sets the certificates in use.
+    pub fn set(&self, told: Vec<NodeCertificate>) {
+        *self.told.write() = told;
+    }
+
+    /// The key for countersigning tokens that is derived from the node's files.
+    pub(crate) fn sign_key(&self) -> Option<SigningKey> {
+        self.sign_key.read().clone()
+    }
+
+    /// Derives the key for countersigning tokens from the certificates in use.
+    #[doc(hidden)]
+    pub fn derive_sign_key(&self, certificates: &Certificates) {
+        *self.sign_key.write() = Some(certificates.sign_key());
+    }
+
+    /// Keeps renewals through the API from changing the files until the result is dropped.
+    #[doc(hidden)]
+    pub fn block_renewals(&self) -> impl Sized + '_ {
+        self.offered.lock()
+    }
+
+    /// Carries out one of the two calls of a renewal, and returns the requests to certify the keys of both ports.
+    pub(crate) fn renew(&self, cluster: ClusterId, request: &RenewCertificatesRequest) -> Result<[Vec<u8>; 2], String> {
+        let source = self.source().ok_or("the node has no certificate files")?;
+        if self.is_bundled() {
+            return Err(
+                "the node runs from a bundle, which it cannot change; run `unibus-node plan --out plan/ --renew \
+                        certificates --bundle FILE` and deploy that file, which the nodes load without a restart"
+                    .into(),
+            );
+        }
+        let mut offered = self.offered.lock();
+        if !request.files.is_empty() {
+            let keys = offered.as_ref().filter(|_| request.new_keys);
+            if request.new_keys && keys.is_none() {
+                return Err("the node has restarted since it made its new keys; run the command again".into());
+            }
+            self.derive_sign_key(&source.install_with(cluster, &request.files, keys)?);
+        } else if request.new_keys {
+            let mut offer = || -> Result<_, certs::CertError> {
+                let [peer, client] = offered.insert([certs::new_key()?, certs::new_key()?]);
+                Ok([certs::request(peer)?, certs::request(client)?])
+            };
+            return offer().map_err(|error| error.to_string());
+        }
+        source.requests()
+    }
+}

@@ -1,0 +1,160 @@
+//! A node with a blank data directory. It has no store and writes nothing, so the old disk or a restored backup can
+//! still take the directory's place. It uses its planned id only for inquiries, which no member counts as a sign of life.
+
+use std::convert::Infallible;
+use std::path::Path;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use prost::Message;
+use unibus_proto::id::{DirectoryId, NodeId};
+use unibus_proto::peer::inquiry_response::Stage;
+use unibus_proto::peer::stream_open::Purpose;
+use unibus_proto::peer::{Inquiry, InquiryResponse, Registry};
+use unibus_raft_store::Identity;
+use unibus_raft_store::env::{Clock, Duplex, Env, FrameRx, FrameTx, Net, sleep};
+use unibus_raft_store::identity::Promise;
+use unibus_raft_store::stream::accept_stream;
+
+use super::Provisions;
+use super::search::{Answers, ROUND_PAUSE, Search};
+use crate::cluster::plan::Plan;
+
+/// A node that has no identity yet.
+pub(crate) struct Blank<'a, E: Env> {
+    /// The search, under the planned id.
+    pub search: Search<E>,
+    pub dir: &'a Path,
+    pub plan: &'a Plan,
+    /// True if the node was planned for an existing cluster, and so never forms one.
+    pub join: bool,
+    pub provisions: &'a Provisions,
+}
+
+impl<E: Env> Blank<'_, E> {
+    /// Waits until the node may take an id, and reports each new reason for waiting. Cancel safe.
+    pub async fn choose(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
+        tokio::select! {
+            biased;
+            id = self.ask_until_decided(waiting) => id,
+            never = self.serve() => match never {},
+        }
+    }
+
+    async fn ask_until_decided(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
+        let Search { env, name, .. } = &self.search;
+        let own = self.provisions.lists().into_iter().find(|list| list.name == *name).unwrap_or_default();
+        let inquiry = Inquiry { name: name.clone(), held: own.spares, taken: None };
+        let mut registry = Registry::default();
+        let mut reported = String::new();
+        loop {
+            env.net().set_peers(self.search.addresses(&registry));
+            let answers = self.search.ask_all(&registry, &inquiry).await;
+            if let Some(newer) = answers.registry().filter(|found| found.version > registry.version) {
+                registry = newer.clone();
+            }
+
+            let decision = match Identity::load(env, self.dir).await {
+                Ok(Some(restored)) => Ok(restored.node),
+                Ok(None) if !matches!(Promise::load(env, self.dir).await, Ok(None)) => Err(format!(
+                    "an empty data directory: {} has no identity, but other files of a node; delete them all",
+                    self.dir.display()
+                )),
+                Ok(None) => self.decide(&answers, &registry, &inquiry),
+                Err(error) => Err(format!("the rest of the files that are being copied into the directory: {error}")),
+            };
+            match decision {
+                Ok(id) => return id,
+                Err(what) if what == reported => {}
+                Err(what) => {
+                    tracing::info!("waiting for {what}");
+                    waiting(format!("waiting for {what}"));
+                    reported = what;
+                }
+            }
+            sleep::<E>(ROUND_PAUSE).await;
+        }
+    }
+
+    /// The id to take, or the condition to wait for.
+    fn decide(&self, answers: &Answers, registry: &Registry, inquiry: &Inquiry) -> Result<NodeId, String> {
+        let planned = self.search.identity.node;
+        let is_offered = |id: u64| answers.responses().any(|response| response.offer == id);
+        if let Some(spare) = inquiry.held.iter().find(|spare| is_offered(spare.node_id)) {
+            tracing::warn!(spare = spare.node_id, "the data directory is blank; rejoining the cluster as a spare");
+            return Ok(NodeId(spare.node_id));
+        }
+        // An earlier version offers nothing, but refuses a used id when the node asks to join.
+        if self.join && (is_offered(planned.0) || answers.has_outdated()) {
+            return Ok(planned);
+        }
+
+        let has_cluster = answers.responses().any(|response| response.stage() == Stage::Formed);
+        if has_cluster || registry.version > 0 || answers.has_outdated() || answers.is_untrusted() {
+            return Err(answers.obstacle());
+        }
+        self.check_may_form(answers).map(|()| planned)
+    }
+
+    fn check_may_form(&self, answers: &Answers) -> Result<(), String> {
+        let found = answers.describe();
+        if self.join || self.search.env.clock().now_ms() >= self.provisions.form_until_ms {
+            let otherwise = match self.join {
+                true => {
+                    "If this bundle comes from a restore whose cluster has never run, fill the directory with \
+                     `unibus-node restore --fill`"
+                }
+                false => {
+                    "To form a new, empty cluster, start all nodes with --form-until and a time in the near future"
+                }
+            };
+            return Err(format!(
+                "its cluster: the data directory {} is blank, and no node that answers has data ({found}). Start the \
+                 nodes that are down, or put the disks back. If all disks are lost, restore a backup with \
+                 `unibus-node restore`. {otherwise}",
+                self.dir.display()
+            ));
+        }
+
+        let own = self.search.identity.node;
+        for node in self.plan.nodes.iter().filter(|node| node.id != own) {
+            // A silent node may have the cluster's data.
+            let Some(Ok(response)) = answers.0.get(&node.name) else {
+                return Err(format!("all nodes of the plan, to form the cluster ({found})"));
+            };
+            if response.stage() == Stage::Promised && own == self.plan.initializer() {
+                return Err(format!(
+                    "the cluster that this node began to form before it lost its disk ({found}). If that cluster has \
+                     never been ready, empty the data directories of all nodes and start them again"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn serve(&self) -> Infallible {
+        let mut streams = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(_) = streams.next() => {}
+                accepted = self.search.env.net().accept() => match accepted {
+                    Ok((peer, duplex)) => streams.push(answer::<E>(self.search.identity, peer, duplex)),
+                    Err(_) => return std::future::pending().await,
+                },
+            }
+        }
+    }
+}
+
+async fn answer<E: Env>(identity: Identity, peer: NodeId, duplex: Duplex<E::Net>) -> Option<()> {
+    let check = |_: DirectoryId, purpose: &Purpose| match purpose {
+        Purpose::Inquiry(_) => Ok(()),
+        _ => Err("blank: the node at this address has an empty data directory; see its log".to_owned()),
+    };
+    let (mut tx, mut rx) = accept_stream::<E>(&identity, peer, duplex, check).await.ok()?.duplex;
+    rx.recv().await.ok()??;
+    let response = InquiryResponse { stage: Stage::Blank.into(), ..InquiryResponse::default() };
+    tx.send(vec![response.encode_to_vec().into()]).await.ok()?;
+    tx.finish().await.ok()
+}

@@ -1,0 +1,79 @@
+//! Nodes that run from a bundle: a node that has lost its disk rejoins its cluster under a spare identity.
+//!
+//! - `search` finds the other nodes, under whichever ids they have by now;
+//! - `blank` decides which id a blank directory gets, before anything is written to it;
+//! - `admission` answers the inquiries, and on the leader of meta offers and admits spares.
+//!
+//! The reconciler then replaces the node like any other. `docs/internals/network.md` has the safety argument.
+
+mod admission;
+mod blank;
+mod search;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use unibus_proto::id::NodeId;
+use unibus_proto::v1::{NodeSpares, Spare};
+
+pub use admission::SILENCE_MIN;
+pub(crate) use admission::serve;
+pub(crate) use blank::Blank;
+pub use search::is_blank;
+pub(crate) use search::{ROUND_PAUSE, Search};
+
+use crate::cluster::plan::{Plan, PlanNode};
+
+/// The public part of a node bundle beside the plan, and the permission to form a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Provisions {
+    /// The spares of all nodes, used ones included, by id. Each has the name and the addresses of its node.
+    pub spares: Vec<PlanNode>,
+    /// The admin of a cluster that has no user yet. The spares are registered together with this admin.
+    pub admin: Option<FirstAdmin>,
+    /// The time until which a blank node may form a cluster, in milliseconds since the Unix epoch; 0 = never.
+    pub form_until_ms: u64,
+}
+
+/// The first user of a cluster.
+#[derive(Clone, Debug)]
+pub struct FirstAdmin {
+    /// The user's handle.
+    pub handle: String,
+    /// The user's public key.
+    pub user_key: [u8; 32],
+}
+
+impl Provisions {
+    /// The peer address of every id that the other nodes may have. `own` is this node's planned id or one of its spares.
+    pub fn addresses(&self, plan: &Plan, own: NodeId) -> BTreeMap<NodeId, String> {
+        let name = self.name_of(plan, own);
+        let others = plan.nodes.iter().chain(&self.spares).filter(|node| node.name != name);
+        others.map(|node| (node.id, node.peer_address.clone())).collect()
+    }
+
+    /// The plan with the spare `own` in the place of its node; `None` if `own` is no spare.
+    pub(crate) fn plan_of_spare(&self, plan: &Plan, own: NodeId) -> Option<Plan> {
+        let spare = self.spares.iter().find(|spare| spare.id == own)?;
+        let mut plan = plan.clone();
+        plan.nodes.retain(|node| node.name != spare.name);
+        plan.nodes.push(spare.clone());
+        plan.nodes.sort_by_key(|node| node.id);
+        Some(plan)
+    }
+
+    /// The spares by node, as the cluster registers them.
+    pub(crate) fn lists(&self) -> Vec<NodeSpares> {
+        let mut lists: BTreeMap<&str, Vec<Spare>> = BTreeMap::new();
+        for node in &self.spares {
+            let spare = Spare { node_id: node.id.0, sign_key: Bytes::copy_from_slice(&node.sign_key) };
+            lists.entry(&node.name).or_default().push(spare);
+        }
+        lists.into_iter().map(|(name, spares)| NodeSpares { name: name.into(), spares }).collect()
+    }
+
+    fn name_of(&self, plan: &Plan, id: NodeId) -> String {
+        let found = plan.nodes.iter().chain(&self.spares).find(|node| node.id == id);
+        found.map(|node| node.name.clone()).unwrap_or_default()
+    }
+}

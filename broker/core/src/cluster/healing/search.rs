@@ -1,0 +1,282 @@
+//! Finds the other nodes. A connection needs the id of its peer, and any peer may have become one of its spares, so
+//! all ids of a name are tried.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use prost::Message;
+use unibus_proto::id::NodeId;
+use unibus_proto::peer::inquiry_response::Stage;
+use unibus_proto::peer::stream_open::Purpose;
+use unibus_proto::peer::{Inquiry, InquiryResponse, InquiryStream, Registry};
+use unibus_raft_store::Identity;
+use unibus_raft_store::env::{Env, FrameRx, FrameTx, Lane, Net, sleep, timeout};
+use unibus_raft_store::stream::{StreamError, open_stream};
+
+use super::Provisions;
+use crate::cluster::members::join::ASK_PATIENCE;
+use crate::cluster::members::{Members, has_left, id_of};
+use crate::cluster::peer::OTHER_ID;
+use crate::cluster::peer::exchange::Peers;
+use crate::cluster::plan::{Plan, PlanNode};
+
+/// Pause between two rounds of inquiries. Each wrong id costs the peer a handshake.
+pub(crate) const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// Delay between the attempts at the ids of one name: many handshakes on a local network.
+const NEXT_ID_AFTER: Duration = Duration::from_millis(50);
+/// Maximum time by which a peer that is down delays the start of this node.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a node that hears no member looks for their successors.
+const ISOLATED_PERIOD: Duration = Duration::from_secs(3);
+/// Prefix of the refusal with which an earlier version answers an inquiry.
+const UNKNOWN_PURPOSE: &str = "purpose: ";
+/// The words with which QUIC reports that either side has rejected a certificate.
+const TLS_FAILURE: &str = "cryptographic handshake failed";
+
+/// The remedy for a cluster without a majority.
+pub(super) const NO_MAJORITY: &str = "Start the nodes that are down, or put their disks back. If most disks are lost for \
+    good, run `unibus-node recover` on a node that still has its data, or restore a backup with `unibus-node restore`";
+
+/// A node's search for the others.
+pub(crate) struct Search<E: Env> {
+    pub(super) env: E,
+    pub(super) identity: Identity,
+    /// This node's name.
+    pub(super) name: String,
+    /// True if this node runs as a spare.
+    pub is_spare: bool,
+    /// The planned nodes, followed by the spares.
+    bundled: Vec<PlanNode>,
+}
+
+/// The answers of one round, by the name of the node.
+pub(crate) struct Answers(pub(super) BTreeMap<String, Result<InquiryResponse, Miss>>);
+
+/// The reason why an inquiry has no response.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Miss {
+    #[error("does not answer on its UDP peer port")]
+    Silent,
+    #[error("runs under the id of no member, and may be blank")]
+    OtherId,
+    #[error("fails the TLS handshake")]
+    Untrusted,
+    #[error("runs an earlier version")]
+    Outdated,
+    #[error("refuses: {0}")]
+    Refused(String),
+}
+
+impl From<StreamError> for Miss {
+    fn from(error: StreamError) -> Self {
+        tracing::debug!(%error, "a node was not reached under one of its ids");
+        match error {
+            StreamError::Refused { why, .. } if why.starts_with(UNKNOWN_PURPOSE) => Self::Outdated,
+            StreamError::Refused { why, .. } => Self::Refused(why),
+            error if error.to_string().contains(OTHER_ID) => Self::OtherId,
+            error if error.to_string().contains(TLS_FAILURE) => Self::Untrusted,
+            _ => Self::Silent,
+        }
+    }
+}
+
+impl<E: Env> Search<E> {
+    pub fn new(env: E, identity: Identity, plan: &Plan, provisions: &Provisions) -> Self {
+        let name = provisions.name_of(plan, identity.node);
+        let bundled = plan.nodes.iter().chain(&provisions.spares).cloned().collect();
+        let is_spare = provisions.spares.iter().any(|spare| spare.id == identity.node);
+        Self { env, identity, name, is_spare, bundled }
+    }
+
+    /// The ids that each other node may have, beginning with the likeliest.
+    fn contacts(&self, registry: &Registry) -> BTreeMap<String, Vec<NodeId>> {
+        let rows = &registry.nodes;
+        let mut contacts: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for node in rows.iter().filter(|row| !has_left(rows, row)).filter_map(|row| row.node.clone()) {
+            contacts.entry(node.name).or_default().push(NodeId(node.node_id));
+        }
+        // A void or withdrawn spare may be in the wrong hands, and its answer must not become this node's registry.
+        let is_valid = |node: &&PlanNode| {
+            let is_registered = rows.iter().flat_map(|row| &row.spares).any(|spare| spare.node_id == node.id.0);
+            is_registered || rows.is_empty()
+        };
+        for node in self.bundled.iter().filter(is_valid) {
+            contacts.entry(node.name.clone()).or_default().push(node.id);
+        }
+        contacts.remove(&self.name);
+        contacts
+    }
+
+    /// The addresses that the network must know for a round of inquiries.
+    pub fn addresses(&self, registry: &Registry) -> BTreeMap<NodeId, String> {
+        let ids: Vec<NodeId> = self.contacts(registry).into_values().flatten().collect();
+        let mut addresses: BTreeMap<_, _> =
+            self.bundled.iter().map(|node| (node.id, node.peer_address.clone())).collect();
+        addresses.extend(registry.nodes.iter().filter_map(|row| Some((id_of(row), row.node.clone()?.peer_address))));
+        addresses.retain(|id, _| ids.contains(id));
+        addresses
+    }
+
+    /// The id under which each planned node runs, or its planned id if it does not answer. The store needs the ids
+    /// before it can read the registry, to repair its log and to detect an old copy of its directory.
+    pub async fn current_ids(&self, plan: &Plan) -> Vec<NodeId> {
+        let mut contacts = self.contacts(&Registry::default());
+        let mut searches = Vec::new();
+        for node in &plan.nodes {
+            searches.push(self.current_id(node.id, contacts.remove(&node.name).unwrap_or_default()));
+        }
+        join_all(searches).await
+    }
+
+    async fn current_id(&self, planned: NodeId, ids: Vec<NodeId>) -> NodeId {
+        if ids.len() < 2 {
+            return planned;
+        }
+        let connect = |id| {
+            async move { self.env.net().connect(id, Lane::Control).await.map(|_| id).map_err(StreamError::Net) }.boxed()
+        };
+        timeout::<E, _>(START_TIMEOUT, first::<E, _>(ids, connect)).await.and_then(Result::ok).unwrap_or(planned)
+    }
+
+    /// Sends an inquiry to all other nodes.
+    pub async fn ask_all(&self, registry: &Registry, inquiry: &Inquiry) -> Answers {
+        let mut asked = Vec::new();
+        for (name, ids) in self.contacts(registry) {
+            asked.push(async move { (name, ask(&self.env, &self.identity, ids, inquiry).await) });
+        }
+        let mut answers = Answers(join_all(asked).await.into_iter().collect());
+
+        // Without a registry, this node may have asked one that was removed after the bundle was written.
+        let registries: Vec<Registry> = answers.responses().filter_map(|it| it.registry.clone()).collect();
+        answers.0.retain(|name, _| registry.version > 0 || !registries.iter().any(|it| has_removed(it, name)));
+        answers
+    }
+
+    /// Fetches the registry whenever this node hears no member: they may all have new ids, or this node may have been
+    /// replaced. A node that is still forming its cluster needs none. Never returns.
+    pub async fn follow(&self, members: &Members<E>, peers: &Peers<E>, join: bool) {
+        loop {
+            sleep::<E>(ISOLATED_PERIOD).await;
+            if peers.reachable() == 0 && (join || members.has_us()) {
+                members.learn(self.ask_all(&members.registry(), &Inquiry::default()).await.registry());
+            }
+        }
+    }
+}
+
+impl Answers {
+    pub(super) fn responses(&self) -> impl Iterator<Item = &InquiryResponse> {
+        self.0.values().flatten()
+    }
+
+    /// The newest registry among the answers.
+    pub fn registry(&self) -> Option<&Registry> {
+        self.responses().filter_map(|response| response.registry.as_ref()).max_by_key(|registry| registry.version)
+    }
+
+    /// Returns true if a node runs a version that has no spares.
+    pub(super) fn has_outdated(&self) -> bool {
+        self.0.values().any(|answer| matches!(answer, Err(Miss::Outdated)))
+    }
+
+    /// Returns true if certificates are the reason why no node has responded.
+    pub(super) fn is_untrusted(&self) -> bool {
+        self.responses().next().is_none() && self.0.values().any(|answer| matches!(answer, Err(Miss::Untrusted)))
+    }
+
+    /// The condition that a node has to wait for before it can rejoin its cluster.
+    pub fn obstacle(&self) -> String {
+        if self.is_untrusted() {
+            return format!(
+                "the cluster's current bundle ({}): this node's bundle belongs to another cluster, or has other \
+                 authorities or expired certificates. Deploy the newest bundle to all nodes",
+                self.describe()
+            );
+        }
+        if self.has_outdated() {
+            return format!(
+                "an admin to replace this node with `unibus-node plan --add` and `unibusctl node replace`, because \
+                 spares work only after all nodes have been upgraded ({})",
+                self.describe()
+            );
+        }
+        match self.responses().find(|response| !response.waiting_for.is_empty()) {
+            Some(leader) => leader.waiting_for.clone(),
+            None => format!(
+                "a majority of the cluster's nodes, which this node needs because it has no data ({}). {NO_MAJORITY}",
+                self.describe()
+            ),
+        }
+    }
+
+    /// Describes the state of each node.
+    pub(super) fn describe(&self) -> String {
+        let states = self.0.iter().map(|(name, answer)| match answer {
+            Err(miss) => format!("{name} {miss}"),
+            Ok(response) => match response.stage() {
+                Stage::Blank => format!("{name} is blank"),
+                Stage::Unpromised | Stage::Promised => format!("{name} waits to form a cluster"),
+                Stage::Formed | Stage::Unspecified => format!("{name} is running"),
+            },
+        });
+        if self.0.is_empty() { "the plan has no other node".into() } else { states.collect::<Vec<_>>().join(", ") }
+    }
+}
+
+/// Returns true if the node `name` has left, and has no spares with which it could return.
+fn has_removed(Registry { nodes, .. }: &Registry, name: &str) -> bool {
+    let mut named = nodes.iter().filter(|row| row.node.as_ref().is_some_and(|node| node.name == name)).peekable();
+    named.peek().is_some() && named.all(|row| has_left(nodes, row) && !row.expects_spares)
+}
+
+/// Returns true if `peer` answers that it is waiting with a blank data directory.
+pub async fn is_blank<E: Env>(env: &E, identity: &Identity, peer: NodeId) -> bool {
+    ask(env, identity, vec![peer], &Inquiry::default()).await.is_ok_and(|response| response.stage() == Stage::Blank)
+}
+
+/// Sends an inquiry to the first of `ids` that answers.
+async fn ask<E: Env>(
+    env: &E,
+    identity: &Identity,
+    ids: Vec<NodeId>,
+    inquiry: &Inquiry,
+) -> Result<InquiryResponse, Miss> {
+    let asking = async {
+        let open = |id| open_stream(env, identity, id, Purpose::Inquiry(InquiryStream {}), Lane::Control).boxed();
+        let (mut tx, mut rx) = first::<E, _>(ids, open).await?;
+        tx.send(vec![inquiry.encode_to_vec().into()]).await.map_err(|_| Miss::Silent)?;
+        let frame = rx.recv().await.ok().flatten().ok_or(Miss::Silent)?;
+        tx.finish().await.ok();
+        InquiryResponse::decode(frame).map_err(|_| Miss::Silent)
+    };
+    timeout::<E, _>(ASK_PATIENCE, asking).await.unwrap_or(Err(Miss::Silent))
+}
+
+/// Starts an attempt for one id after the other, until one reaches its node.
+fn first<'a, E: Env, T: Send + 'a>(
+    ids: Vec<NodeId>,
+    attempt: impl Fn(NodeId) -> BoxFuture<'a, Result<T, StreamError>>,
+) -> BoxFuture<'a, Result<T, Miss>> {
+    let mut attempts = FuturesUnordered::new();
+    for (at, id) in (0u32..).zip(ids) {
+        let attempt = attempt(id);
+        attempts.push(async move {
+            sleep::<E>(NEXT_ID_AFTER * at).await;
+            attempt.await.map_err(Miss::from)
+        });
+    }
+    Box::pin(async move {
+        let mut miss = Miss::OtherId;
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Err(Miss::OtherId) => {}
+                Err(Miss::Silent) => miss = Miss::Silent,
+                reached => return reached,
+            }
+        }
+        Err(miss)
+    })
+}

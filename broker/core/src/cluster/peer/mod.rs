@@ -1,0 +1,26 @@
+//! The requests that nodes send each other, over any network.
+
+pub mod exchange;
+pub mod link;
+
+/// Silence after which a peer that another node still hears is cut off, and not dead. Until then, that node may not
+/// have noticed its death.
+pub(crate) const CUT_SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Describes a broken link between two running nodes, each given by its name and peer address.
+pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
+    let (first, first_address) = one.min(other);
+    let (second, second_address) = one.max(other);
+    let mut ports =
+        [first_address, second_address].map(|address| address.rsplit(':').next().unwrap_or(address)).to_vec();
+    ports.dedup();
+    format!(
+        "{first} and {second} cannot reach each other on UDP {}; let the firewalls pass UDP between {first_address} \
+         and {second_address} in both directions",
+        ports.join(" and ")
+    )
+}
+
+/// The words of a peer that has dialled another id at this address, as the search for spares does. That peer reports
+/// the failure itself if it matters.
+pub const OTHER_ID: &str = "certificate not valid for name";

@@ -1,0 +1,92 @@
+//! The data directories of new nodes on which a cluster continues from a backup.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use unibus_proto::id::NodeId;
+use unibus_proto::log::{PlannedNode, Recovery};
+use unibus_proto::v1::RestoreNotice;
+use unibus_raft_store::env::{Clock, Env};
+use unibus_raft_store::identity::Promise;
+use unibus_raft_store::store::restore::{Restored, SavedSnapshot};
+use unibus_raft_store::{Identity, StoreConfig};
+
+use crate::cluster::plan::Plan;
+
+/// The place of a new node: the environment that has its disk, and its data directory, which must be blank.
+pub struct Place<E: Env> {
+    /// The environment.
+    pub env: E,
+    /// The directory.
+    pub dir: PathBuf,
+}
+
+/// The known bounds of the part of the log that a restore loses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lost {
+    /// The time at which the backup began, in milliseconds since the Unix epoch.
+    pub backup_ms: u64,
+    /// A revision that no lost change of a key, a lock or a schedule has exceeded; 0 if the clock is a sufficient bound.
+    pub revisions_from: u64,
+}
+
+/// Fills the directories of all nodes of `plan`, so that they start as if they had all stopped at the same moment.
+/// `sign` signs with the cluster's client authority.
+pub async fn fill<E: Env>(
+    plan: &Plan,
+    places: BTreeMap<NodeId, Place<E>>,
+    config: &StoreConfig,
+    snapshots: Vec<SavedSnapshot>,
+    lost: Lost,
+    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
+) -> Result<(), String> {
+    fill_at(None, plan, places, config, snapshots, lost, sign).await
+}
+
+/// Like [`fill`], for a caller that has already chosen the time of the restore, which identifies its history.
+#[doc(hidden)]
+pub async fn fill_at<E: Env>(
+    history: Option<u64>,
+    plan: &Plan,
+    places: BTreeMap<NodeId, Place<E>>,
+    config: &StoreConfig,
+    snapshots: Vec<SavedSnapshot>,
+    Lost { backup_ms, revisions_from }: Lost,
+    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
+) -> Result<(), String> {
+    let mut minted = BTreeMap::new();
+    let mut at_ms = 0;
+    for (node, Place { env, dir }) in places {
+        let opened = Identity::open(&env, &dir, plan.cluster, node).await.map_err(|error| error.to_string())?;
+        at_ms = env.clock().now_ms().max(at_ms);
+        minted.insert(node, (env, dir, opened));
+    }
+    let at_ms = history.unwrap_or(at_ms);
+    let members: BTreeMap<_, _> = minted.iter().map(|(node, (.., opened))| (*node, opened.0.directory)).collect();
+    let planned = plan.planned_nodes().into_iter().map(|node| {
+        let directory_id = members[&NodeId(node.node_id)].to_bytes();
+        PlannedNode { directory_id, ..node }
+    });
+    let mut notice =
+        RestoreNotice { history: at_ms, lost_from_ms: backup_ms, lost_until_ms: at_ms, signatures: vec![] };
+    let signature = sign(&notice.signed_bytes(plan.cluster)).ok_or(
+        "sign the notice of the restore: the key of the client authority is not a P-256 key; pass the `ca` folder that \
+         `unibus-node plan` has created, or omit --ca",
+    )?;
+    notice.signatures.push(signature.into());
+    let recovery = Recovery {
+        node_id: plan.initializer().0,
+        nodes: planned.collect(),
+        history: at_ms,
+        notice: Some(notice),
+        revisions_from,
+    };
+    let restored = Restored { snapshots, members: members.clone(), recovery, at_ms };
+    let promise = Promise { plan_hash: plan.hash(), initializer: members[&plan.initializer()], formed: Some(members) };
+    for (env, dir, (identity, _lock)) in minted.values() {
+        let config = StoreConfig { dir: dir.clone(), ..config.clone() };
+        restored.fill(env, identity, &config).await.map_err(|error| error.to_string())?;
+        promise.save(env, dir).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}

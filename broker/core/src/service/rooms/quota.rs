@@ -1,0 +1,133 @@
+//! Limits on what each user may publish through this node. A user slightly above the limit is slowed down, which
+//! looks like a slower cluster; a user far above it is refused, with the time after which to retry.
+//!
+//! The generic cell rate algorithm (ITU-T I.371): it stores, per user and limit, the time at which the quota is
+//! unused again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::Handle;
+use unibus_raft_store::env::{Env, Instant, now, sleep};
+
+use crate::service::{Failure, Outcome, Service};
+
+/// Time whose quota a user may use up at once.
+const BURST: Duration = Duration::from_secs(1);
+/// Longest delay before a request is refused instead.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+/// Number of remembered users above which those with an unused quota are forgotten.
+const REMEMBERED: usize = 4_096;
+
+/// Limits per user and second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Quota {
+    /// Messages per second; `None`: no limit.
+    pub messages: Option<u64>,
+    /// Bytes of headers and bodies per second; `None`: no limit.
+    pub bytes: Option<u64>,
+}
+
+/// The used quotas. Times are counted from the start of the service.
+#[derive(Debug, Default)]
+pub(in crate::service) struct Quotas {
+    quota: Quota,
+    free_at: Mutex<BTreeMap<Handle, [Duration; 2]>>,
+}
+
+impl Quotas {
+    pub(in crate::service) fn new(quota: Quota) -> Self {
+        Self { quota, ..Self::default() }
+    }
+
+    /// Charges messages and bytes to a user. `Ok` is the time to wait before sending them; `Err` the time after which
+    /// to retry, with nothing charged.
+    fn take(&self, now: Duration, user: &Handle, messages: usize, bytes: usize) -> Result<Duration, Duration> {
+        let Quota { messages: per_second, bytes: bytes_per_second } = self.quota;
+        let cost = |used: usize, limit: Option<u64>| {
+            limit.map_or(Duration::ZERO, |limit| Duration::from_secs_f64(used as f64 / limit.max(1) as f64))
+        };
+        let costs = [cost(messages, per_second), cost(bytes, bytes_per_second)];
+        let mut users = self.free_at.lock();
+        if users.len() >= REMEMBERED {
+            users.retain(|_, free_at| free_at.iter().any(|at| *at > now));
+        }
+        let free_at = users.get(user).copied().unwrap_or_default().map(|at| at.max(now));
+        let wait = free_at.into_iter().max().unwrap_or_default().saturating_sub(now + BURST);
+        if wait > WAIT_MAX {
+            return Err(wait - WAIT_MAX);
+        }
+        users.insert(user.clone(), [free_at[0] + costs[0], free_at[1] + costs[1]]);
+        Ok(wait)
+    }
+}
+
+impl<E: Env> Service<E> {
+    /// Sets the quota of each user; only the first call counts.
+    pub fn set_quota(&self, quota: Quota) {
+        drop(self.inner.quotas.set(Quotas::new(quota)));
+    }
+
+    /// Waits until a user may publish these messages or make these writes, or refuses them.
+    pub(in crate::service) async fn within_quota(&self, user: &Handle, messages: &[impl Message]) -> Outcome<()> {
+        let Some(quotas) = self.inner.quotas.get().filter(|quotas| quotas.quota != Quota::default()) else {
+            return Ok(());
+        };
+        let bytes = messages.iter().map(Message::encoded_len).sum();
+        let since_start = now::<E>().saturating_duration_since(self.inner.started);
+        match quotas.take(since_start, user, messages.len(), bytes) {
+            Ok(Duration::ZERO) => {}
+            Ok(wait) => sleep::<E>(wait).await,
+            Err(after) => {
+                let Quota { messages, bytes } = quotas.quota;
+                let or = |limit: Option<u64>| limit.map_or_else(|| "any number of".into(), |limit| limit.to_string());
+                let message = format!(
+                    "publish: {user} may publish {} messages and {} bytes per second through this node; lower the rate",
+                    or(messages),
+                    or(bytes)
+                );
+                return Err(Failure::new(ErrorCode::RateLimited, message).after(after));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn user(name: &str) -> Handle {
+        name.parse().expect("a handle")
+    }
+
+    #[test]
+    fn p12_a_user_is_slowed_down_then_refused_and_another_is_not() {
+        let quotas = Quotas::new(Quota { messages: Some(100), bytes: None });
+        let take = |at_ms: u32, name| quotas.take(MS * at_ms, &user(name), 10, 1 << 30);
+        assert_eq!([0; 11].map(|_| take(0, "alice")), [Ok(Duration::ZERO); 11], "a second's worth at once");
+        assert_eq!(take(0, "alice"), Ok(MS * 100));
+        assert_eq!([0; 4].map(|_| take(0, "alice")).last(), Some(&Ok(MS * 500)));
+        assert_eq!(take(0, "alice"), Err(MS * 100));
+        assert_eq!(take(0, "alice"), Err(MS * 100), "what was refused costs nothing");
+        assert_eq!(take(0, "bob"), Ok(Duration::ZERO));
+        assert_eq!(take(100, "alice"), Ok(MS * 500));
+        assert_eq!(take(3_000, "alice"), Ok(Duration::ZERO));
+    }
+
+    #[test]
+    fn p12_bytes_count_and_idle_users_are_forgotten() {
+        let quotas = Quotas::new(Quota { messages: None, bytes: Some(1_000) });
+        assert_eq!(quotas.take(MS, &user("alice"), 1, 3_000), Ok(Duration::ZERO), "one batch may be larger");
+        assert_eq!(quotas.take(MS, &user("alice"), 1, 1), Err(MS * 1_500));
+        for at in 0..2 * REMEMBERED as u32 {
+            quotas.take(MS * (10 * at), &user(&format!("u{at}")), 1, 1).expect("within the quota");
+        }
+        assert!(quotas.free_at.lock().len() <= REMEMBERED);
+    }
+}

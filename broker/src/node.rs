@@ -1,0 +1,28 @@
+//! A node on the production environment.
+
+use ed25519_dalek::SigningKey;
+use futures::future::BoxFuture;
+pub use unibus_broker_core::node::*;
+
+use crate::cluster::healing::Provisions;
+use crate::env::ProductionEnv;
+
+/// Starts a node on the production environment, as [`Node::start`] does. This function is not generic and boxes its
+/// future, so the compiler generates the node's code in this library and not again in the caller's crate.
+pub fn start(
+    env: ProductionEnv,
+    config: NodeConfig,
+    sign_key: SigningKey,
+) -> BoxFuture<'static, Result<Node<ProductionEnv>, NodeError>> {
+    Box::pin(Node::start(env, config, sign_key))
+}
+
+/// Like [`start`], for [`Node::start_with`].
+pub fn start_with(
+    env: ProductionEnv,
+    config: NodeConfig,
+    sign_key: SigningKey,
+    provisions: Provisions,
+) -> BoxFuture<'static, Result<Node<ProductionEnv>, NodeError>> {
+    Box::pin(Node::start_with(env, config, sign_key, provisions))
+}
