@@ -73,7 +73,7 @@ impl Run {
         }
 
         let liar = Liar::new(self.platform(LOSSY_CLIENT));
-        let client = Client::unconnected(liar.clone(), self.load().config(), client.identity().clone());
+        let client = Client::unconnected(liar.platform(), self.load().config(), client.identity().clone());
         let random = Random::stream(plan.seed, "lost answers", 0);
         let worker = LossyWorker { load: self.load().clone(), liar, client, random };
         let _detached = self.handle.spawn_in(Domain::HARNESS, worker.run());

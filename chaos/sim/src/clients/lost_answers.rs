@@ -11,6 +11,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, FetchResponse, RoomPolicy};
 
 use super::workload::Load;
+use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
@@ -23,7 +24,7 @@ const PAUSE_MS_MAX: u64 = 3_000;
 pub(super) struct LossyWorker {
     pub load: Load,
     pub liar: Liar,
-    pub client: Client<Liar>,
+    pub client: Client<SimPlatform>,
     pub random: Random,
 }
 

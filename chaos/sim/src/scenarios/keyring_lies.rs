@@ -83,7 +83,7 @@ struct Scene<'a> {
     dir: &'a Path,
     subject: Subject,
     liar: Liar,
-    alice: Client<Liar>,
+    alice: Client<SimPlatform>,
     /// Alice's device, on a connection without lies.
     admin: Client<SimPlatform>,
     bob: Client<SimPlatform>,
@@ -99,7 +99,7 @@ impl<'a> Scene<'a> {
         let liar = Liar::new(run.platform(621));
         let load = run.load();
         let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
-        let alice = Client::connect(liar.clone(), config, alice).await?;
+        let alice = Client::connect(liar.platform(), config, alice).await?;
         let scene = Self { run, dir, subject: subject("team.secrets"), liar, alice, admin, bob, eve };
         scene.create(&scene.subject).await?;
         Ok(scene)
@@ -122,7 +122,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Lets a program of alice publish under the current lies, and ends them. Returns the keyrings that it sent to nodes.
-    async fn attempt(&self, program: Sealer<Liar>, to: &Subject) -> (Result<(), Error>, Vec<PutKeyringRequest>) {
+    async fn attempt(&self, program: Sealer<SimPlatform>, to: &Subject) -> (Result<(), Error>, Vec<PutKeyringRequest>) {
         self.liar.overhear("PutKeyring");
         let said = say(&self.alice, program, to, "for members alone").await;
         let puts = self.liar.overheard("PutKeyring");
@@ -131,7 +131,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that a program of alice calls the current lie corrupt with the words `says`, and wraps nothing.
-    async fn refuses(&self, lie: &str, program: Sealer<Liar>, to: &Subject, says: &str) -> Played {
+    async fn refuses(&self, lie: &str, program: Sealer<SimPlatform>, to: &Subject, says: &str) -> Played {
         let (said, puts) = self.attempt(program, to).await;
         let is_named = said.as_ref().is_err_and(|it| it.code == ErrorCode::Corrupt && it.message.contains(says));
         self.count(LIE, is_named && puts.is_empty(), || {
@@ -140,7 +140,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that a program of alice refuses a message under the current lies, and ends them.
-    async fn rejects(&self, lie: &str, program: &Sealer<Liar>, message: Received, reason: Refusal) -> Played {
+    async fn rejects(&self, lie: &str, program: &Sealer<SimPlatform>, message: Received, reason: Refusal) -> Played {
         let found = text(program, message).await?;
         self.liar.be_honest();
         self.count(LIE, found == Err(reason), || format!("{lie}: found {found:?}, expected {reason:?}"))
@@ -377,7 +377,7 @@ impl<'a> Scene<'a> {
         found.map(drop).map_err(|refusal| Failure(format!("{place} is refused without a lie: {refusal:?}")))
     }
 
-    fn with_disk(&self) -> Sealer<Liar> {
+    fn with_disk(&self) -> Sealer<SimPlatform> {
         Sealer::new(self.alice.clone(), &self.dir.join("alice"))
     }
 
@@ -388,7 +388,7 @@ impl<'a> Scene<'a> {
     }
 
     /// New programs of alice that have pins, each with its description.
-    fn pinned(&self, trust: &Trust) -> [(Sealer<Liar>, &'static str); 2] {
+    fn pinned(&self, trust: &Trust) -> [(Sealer<SimPlatform>, &'static str); 2] {
         [(self.with_disk(), "with a disk"), (diskless(&self.alice).trusting(trust.clone()), "with a trust file")]
     }
 

@@ -62,8 +62,8 @@ struct Scene<'a> {
     run: &'a Run,
     subject: Subject,
     liar: Liar,
-    alice: Client<Liar>,
-    sealer: Sealer<Liar>,
+    alice: Client<SimPlatform>,
+    sealer: Sealer<SimPlatform>,
     bob: Client<SimPlatform>,
     bobs: Sealer<SimPlatform>,
     /// Bob's outdated device list.
@@ -93,7 +93,7 @@ impl<'a> Scene<'a> {
         bobs.resolve(&subject).await?;
         let liar = Liar::new(run.platform(621));
         let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
-        let alice = Client::connect(liar.clone(), config, alice).await?;
+        let alice = Client::connect(liar.platform(), config, alice).await?;
         let sealer = Sealer::new(alice.clone(), &dir.join("alice"));
         let mut random = Random::stream(plan.seed, "mallory", 0);
         // Mallory uses bob's handle.
@@ -104,7 +104,7 @@ impl<'a> Scene<'a> {
         Ok(scene)
     }
 
-    async fn say(&self, sealer: &Sealer<Liar>, text: &'static str) -> Result<(), Error> {
+    async fn say(&self, sealer: &Sealer<SimPlatform>, text: &'static str) -> Result<(), Error> {
         let room = sealer.resolve(&self.subject).await?;
         let room =
             room.ok_or_else(|| Error::new(unibus_client::ErrorCode::NotEncrypted, "it would be sent as plaintext"))?;
@@ -113,7 +113,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that alice publishes nothing while this lie is told, and that the error contains `says`.
-    async fn refuses(&self, lie: &str, sealer: &Sealer<Liar>, says: &str) -> Result<(), Violation> {
+    async fn refuses(&self, lie: &str, sealer: &Sealer<SimPlatform>, says: &str) -> Result<(), Violation> {
         let said = self.say(sealer, "for bob alone").await;
         self.liar.be_honest();
         self.judge(lie, said, says)
@@ -133,7 +133,7 @@ impl<'a> Scene<'a> {
     }
 
     /// A sealer without stored state, as on a new device.
-    fn stranger(&self, name: &str) -> Sealer<Liar> {
+    fn stranger(&self, name: &str) -> Sealer<SimPlatform> {
         Sealer::new(self.alice.clone(), &self.dir.join(name))
     }
 

@@ -62,17 +62,17 @@ async fn play(run: &Run, plan: &Plan) -> Played {
 }
 
 /// A client that has not signed in yet, and to which nodes lie.
-fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client<Liar> {
+fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client<SimPlatform> {
     let load = run.load();
     let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
-    Client::unconnected(liar.clone(), config, identity)
+    Client::unconnected(liar.platform(), config, identity)
 }
 
 /// Alice, an admin to whom all nodes lie, and the user bob.
 struct Scene<'a> {
     run: &'a Run,
     liar: Liar,
-    alice: Client<Liar>,
+    alice: Client<SimPlatform>,
     /// Alice's device, on a connection without lies.
     admin: Client<SimPlatform>,
     bob: Client<SimPlatform>,
@@ -216,7 +216,7 @@ impl Scene<'_> {
     async fn about_the_invitee(
         &self,
         room: &Subject,
-        inviter: &Sealer<Liar>,
+        inviter: &Sealer<SimPlatform>,
         mallory: &Identity,
         nodes_token: &InvitationToken,
     ) -> Played {

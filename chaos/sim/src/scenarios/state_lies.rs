@@ -47,7 +47,7 @@ pub(super) async fn play(run: &Run, dir: &Path) -> Played {
     let liar = Liar::new(run.platform(642));
     let load = run.load();
     let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
-    let alice = Client::connect(liar.clone(), config, admin.identity().clone()).await?;
+    let alice = Client::connect(liar.platform(), config, admin.identity().clone()).await?;
     let room = subject("state.encrypted");
     let encrypted = Scene { run, dir, liar, alice, admin, writer, outsider, room, is_encrypted: true };
     let signed = Scene { room: subject("state.signed"), is_encrypted: false, ..encrypted.clone() };
@@ -70,7 +70,7 @@ struct Scene<'a> {
     run: &'a Run,
     dir: &'a Path,
     liar: Liar,
-    alice: Client<Liar>,
+    alice: Client<SimPlatform>,
     /// Alice's device, on a connection without lies.
     admin: Client<SimPlatform>,
     writer: Client<SimPlatform>,
@@ -139,7 +139,7 @@ impl Scene<'_> {
     }
 
     /// Checks that a program refuses an entry that nodes show as its key `a`.
-    async fn refuses(&self, lie: &str, program: &RoomState<Liar>, shown: StateEntry, reason: Refusal) -> Played {
+    async fn refuses(&self, lie: &str, program: &RoomState<SimPlatform>, shown: StateEntry, reason: Refusal) -> Played {
         self.liar.tell("GetState", move |answer: &mut GetStateResponse| answer.entry = Some(shown.clone()));
         let found = Box::pin(program.get("a")).await;
         self.found_out(lie, matches!(&found, Err(StateError::Unreadable(it)) if it.refusal == reason), &found)

@@ -74,6 +74,12 @@ impl Listeners {
     }
 }
 
+/// The answer to a call.
+pub(super) type Answer = Result<http::Response<Body>, BoxError>;
+
+/// Stands between a client and the nodes: it gets each call, and passes it on with [`SimChannel::send`].
+pub(super) type Interceptor = Arc<dyn Fn(SimChannel, http::Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
+
 /// The surroundings of one client.
 #[derive(Clone)]
 pub struct SimPlatform {
@@ -83,6 +89,7 @@ pub struct SimPlatform {
     clock: SimClock,
     rng: SimRng,
     local: bool,
+    interceptor: Option<Interceptor>,
 }
 
 impl SimPlatform {
@@ -91,13 +98,18 @@ impl SimPlatform {
         let endpoint = Endpoint::client(number);
         hub.start(endpoint);
         let rng = SimRng::stream(seed, "client", number);
-        Self { endpoint, hub, listeners, clock: SimClock::default(), rng, local: false }
+        Self { endpoint, hub, listeners, clock: SimClock::default(), rng, local: false, interceptor: None }
     }
 
     /// The same platform through the nodes' local sockets.
     pub fn local(mut self) -> Self {
         self.local = true;
         self
+    }
+
+    /// The same platform with all calls going through `interceptor`.
+    pub(super) fn intercepted(self, interceptor: Interceptor) -> Self {
+        Self { interceptor: Some(interceptor), ..self }
     }
 
     /// Address of the client in the network.
@@ -153,7 +165,8 @@ pub struct SimChannel {
 }
 
 impl SimChannel {
-    async fn call(self, request: http::Request<Body>) -> Result<http::Response<PipeBody>, BoxError> {
+    /// Carries a call to the node.
+    pub(super) async fn send(self, request: http::Request<Body>) -> Answer {
         let refused = || ConnectError("connection refused".into());
         let (hub, here) = (&self.platform.hub, self.platform.endpoint);
         let there = self.platform.listeners.find(&self.address).map(|listener| Endpoint::node(listener.node));
@@ -177,7 +190,7 @@ impl SimChannel {
         let received = http::Request::from_parts(head, Body::new(PipeBody(body)));
         let _detached = Handle::current().spawn_in(listener.domain, serve(routes, received, down));
         match answer.recv().await {
-            Some(Ok(Part::Head(head))) => Ok(http::Response::from_parts(*head, PipeBody(answer))),
+            Some(Ok(Part::Head(head))) => Ok(http::Response::from_parts(*head, Body::new(PipeBody(answer)))),
             Some(Ok(Part::Frame(_))) | None => Err(Status::unavailable("the node ended the call").into()),
             Some(Err(why)) => Err(Status::unavailable(why).into()),
         }
@@ -185,16 +198,19 @@ impl SimChannel {
 }
 
 impl Service<http::Request<Body>> for SimChannel {
-    type Response = http::Response<PipeBody>;
+    type Response = http::Response<Body>;
     type Error = BoxError;
-    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+    type Future = BoxFuture<'static, Answer>;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(self.clone().call(request))
+        match &self.platform.interceptor {
+            Some(intercept) => intercept(self.clone(), request),
+            None => Box::pin(self.clone().send(request)),
+        }
     }
 }
 
@@ -248,7 +264,7 @@ async fn send_frame(pipe: &mut PipeTx<Part>, mut frame: Frame<Bytes>) -> Result<
 }
 
 /// A body that arrives through the network.
-pub struct PipeBody(PipeRx<Part>);
+struct PipeBody(PipeRx<Part>);
 
 impl http_body::Body for PipeBody {
     type Data = Bytes;
