@@ -14,11 +14,11 @@ run() {
 
 cargo build --release --workspace --locked || exit 3
 run .ci/deny
-JUDGE_SPEED=1 run .ci/smoke
+JUDGE_SPEED=1 run chaos/drills/smoke/run
 run "$chaos" sim --seeds "${SEEDS:-1500}" --first-seed "$((night * 100000))" --jobs 2 "${ledger[@]}"
 run "$chaos" run --all --seed "$night" --report target/chaos-report "${ledger[@]}"
 run "$chaos" power --rounds 100 --seed "$night" "${ledger[@]}"
-SEED=$night run .ci/fuzz 120
+SEED=$night run chaos/drills/fuzz/run 120
 
 printf '\n%s failed\n' "${#failed[@]}"
 printf '  %s\n' ${failed[@]+"${failed[@]}"}

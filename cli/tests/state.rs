@@ -1,4 +1,4 @@
-//! Keys, locks and schedules on the command line. The recipes of the guide are run by `.ci/manual`.
+//! Keys, locks and schedules on the command line. The recipes of the guide are run by `chaos/drills/manual/run`.
 
 use serde_json::Value;
 

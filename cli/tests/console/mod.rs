@@ -1,4 +1,4 @@
-//! The console, through plain HTTP. `.ci/console` tests it in a browser.
+//! The console, through plain HTTP. `chaos/drills/console` tests it in a browser.
 
 mod attention;
 mod guards;

@@ -11,7 +11,7 @@ from support import BIN, CHECKOUT, Cluster, ctl
 
 import unibus
 
-sys.path.append(str(CHECKOUT / "chaos"))
+sys.path.append(str(CHECKOUT / "chaos/lib"))
 from dev_cluster import DevCluster
 
 numbers = itertools.count()

@@ -1,4 +1,4 @@
-// Runs the guide as printed, by the rules of .ci/manual, in a project that has the package installed.
+// Runs the guide as printed, by the rules of chaos/drills/manual/run, in a project that has the package installed.
 
 import assert from "node:assert/strict";
 import { mkdir, readFile, symlink, writeFile } from "node:fs/promises";
@@ -24,7 +24,7 @@ check("the examples of the guide work as printed", async () => {
   const PATH = `${bin}:${process.env["PATH"] ?? ""}`;
   const env = { ...process.env, PATH, npm_config_offline: "true", npm_config_update_notifier: "false" };
 
-  // The first block installs the package, which .ci/sdks/typescript has done.
+  // The first block installs the package, which chaos/drills/sdks/typescript has done.
   const blocks = [...guide.matchAll(BLOCK)].slice(1);
   let output = "";
   let examples = 0;

@@ -1,4 +1,4 @@
-// All tests run in one process, so that they share one cluster. .ci/sdks/typescript prepares what they need.
+// All tests run in one process, so that they share one cluster. chaos/drills/sdks/typescript prepares what they need.
 
 import "./rooms.js";
 import "./handlers.js";
