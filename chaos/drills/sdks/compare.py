@@ -1,4 +1,4 @@
-"""Measures the drivers that `chaos/drills/sdks/compare` has built, and fails if a new median is more than 10 % worse."""
+"""Measures the drivers that `compare` has built, and fails if a new median is more than 10 % worse."""
 
 import argparse
 import json

@@ -1,4 +1,4 @@
-// Billing is the Go worker of `chaos/drills/year/run`. It stores one invoice for each order and each firing of a schedule, and prints
+// Billing is the Go worker of the drill. It stores one invoice for each order and each firing of a schedule, and prints
 // the name of every job that it is given.
 package main
 

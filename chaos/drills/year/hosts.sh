@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The hosts of `chaos/drills/year/run`. Each has a network namespace, and a folder in $work/hosts that stands for its disk.
+# The hosts of the drill. Each has a network namespace, and a folder in $work/hosts that stands for its disk.
 
 declare -A node_pid address
 

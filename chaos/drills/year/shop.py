@@ -1,4 +1,4 @@
-"""The Python service of `chaos/drills/year/run`: shop.py LEDGER
+"""The Python service of the drill: shop.py LEDGER
 
 It places an order every second, and appends each acknowledged order to the file LEDGER. It also stores one receipt for
 each invoice, and prints the name of every invoice that it is given.

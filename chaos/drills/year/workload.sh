@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The team and the programs of `chaos/drills/year/run`, and the audit of their work.
+# The team and the programs of the drill, and the audit of their work.
 #
 #   shop.py and three schedules -> shop.orders -> billing.go -> shop.invoices -> shop.py -> shop.receipts
 #
