@@ -39,6 +39,7 @@ func TestALazyBusReportsRefusedCredentials(t *testing.T) {
 }
 
 func TestABatchHoldsItsJobsUntilTheBusCloses(t *testing.T) {
+	t.Parallel()
 	s := newScene(t)
 	for _, body := range []string{"a", "b"} {
 		ok(s.room.Publish(s.ctx, []byte(body)))
@@ -72,6 +73,7 @@ func TestABatchHoldsItsJobsUntilTheBusCloses(t *testing.T) {
 }
 
 func TestClosingABatchAfterItsContextCountsTheDelivery(t *testing.T) {
+	t.Parallel()
 	s := newScene(t)
 	ok(s.room.PutFile(s.ctx, "hook", strings.NewReader("poison"), WithHeader(gateHeader, "hook/h")))
 	consumer := s.room.Consumer("w", DeliveriesMax(1), AckWait(10*time.Minute))

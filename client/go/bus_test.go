@@ -338,6 +338,7 @@ func TestACopyThatFailsHalfwayForbidsARetry(t *testing.T) {
 }
 
 func TestUntilEmptyWaitsForRetriesAndReportsAMissingKey(t *testing.T) {
+	t.Parallel()
 	ctx := limited(t)
 	bus := connect(t)
 	prefix := unique("retry")

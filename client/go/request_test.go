@@ -122,6 +122,7 @@ func TestAStoppingServiceSendsAnInvitedRequesterOn(t *testing.T) {
 }
 
 func TestSilenceNeverSendsAQuestionToAnotherService(t *testing.T) {
+	t.Parallel()
 	s := newScene(t, Ephemeral())
 	crashing := s.bob.connect(t)
 	go ok(crashing.Room(s.ctx, s.room.Subject())).Serve(s.ctx, echo)
