@@ -1,4 +1,7 @@
-"""Lets the drivers that `chaos/drills/sdks/old-requests` has built call each other, while each SDK also reads the whole room."""
+"""Lets the drivers that `old-requests` has built call each other, while each SDK also reads the whole room.
+
+The arguments are the drivers' folder, and `new` or `all` for the SDKs that know direct requests.
+"""
 
 import base64
 import os
@@ -13,6 +16,7 @@ from pathlib import Path
 from compare import Driver
 
 SDKS = ("old-go", "old-python", "new-go", "new-python")
+DIRECT_SDKS = {"new": SDKS[2:], "all": SDKS}[sys.argv[2]]
 # Consecutive requests of each caller.
 COUNT = 20
 TIMEOUT_SECONDS = 600
@@ -91,10 +95,10 @@ def check(drivers: dict[str, dict[str, Driver]], repliers: tuple[str, ...], *, e
                 driver.input.close()
             raise
 
-    new = {(caller, replier) for caller in SDKS for replier in repliers if "old" not in caller + replier}
-    same("direct questions with a released party", pairs - new, set())
+    direct = {(caller, replier) for caller in DIRECT_SDKS for replier in repliers if replier in DIRECT_SDKS}
+    same("direct questions with a party that does not know them", pairs - direct, set())
     if len(repliers) == 1:
-        same("the pairs that skipped a search", pairs, new)
+        same("the pairs that skipped a search", pairs, direct)
     for driver in services:
         driver.stop(driver.last_id)
     print(f"all call {', '.join(repliers)} ({'encrypted' if encrypted else 'plaintext'})", flush=True)

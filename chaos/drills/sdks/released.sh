@@ -41,14 +41,17 @@ install_python() {
 }
 
 install_typescript() (
-  local package=$released/client/typescript
-  pinned() { node -p "'$1@' + require('$package/package.json').devDependencies['$1']"; }
+  local package=$released/client/typescript dependencies
+  # The release's sources import these of its development dependencies, as far as it has them.
+  local pinned='Object.entries(require(process.argv[1]).devDependencies)
+    .filter(([name]) => /^(typescript$|@types\/|@opentelemetry\/)/.test(name)).map((pair) => pair.join("@")).join(" ")'
+  read -ra dependencies < <(node -p "$pinned" "$package/package.json")
   mkdir "$3"
   cd "$1/client/typescript" || exit
   UNIBUS_LIBRARY=$2/libunibus.so npm pack --pack-destination "$3"
   cd "$3" || exit
   echo '{"type": "module"}' >package.json
-  npm install ./unibus-*.tgz "$(pinned typescript)" "$(pinned @types/node)"
+  npm install ./unibus-*.tgz "${dependencies[@]}"
   cp -r "$package"/{conformance,examples,test,tsconfig.json} .
   node_modules/.bin/tsc
   launcher driver "$(node -p process.execPath)" "$3/build/conformance/driver.js"
