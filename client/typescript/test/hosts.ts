@@ -1,4 +1,4 @@
-// Uses the package from CommonJS, tsc, esbuild and Jest, in the project that chaos/drills/sdks/typescript has installed.
+// Uses the package from CommonJS, tsc, esbuild and Jest, in the project that the drill `sdks` has installed.
 
 import assert from "node:assert/strict";
 import { copyFile, mkdtemp, readdir, writeFile } from "node:fs/promises";
