@@ -29,3 +29,17 @@ python_tools() {
 }
 
 new_venv() { "$1" -m venv . && bin/pip install --quiet --no-compile --disable-pip-version-check "${@:2}"; }
+
+# node_tools NAME FOLDER: copies what `npm ci --ignore-scripts` installs for the lock file in FOLDER to its node_modules.
+node_tools() {
+  local folder key
+  folder=$(realpath "$2")
+  key=$(node --version && cat "$folder"/package{,-lock}.json) || return
+  # The folder is often a temporary one, so it stays out of the command, which is part of the stamp.
+  manifests=$folder install_once "$1" "$key" new_modules && cp -a "$tools/$1/node_modules" "$folder"
+}
+
+new_modules() {
+  cp "${manifests:?}"/package{,-lock}.json . &&
+    npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier --prefer-offline --loglevel=error
+}
