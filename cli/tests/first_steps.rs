@@ -50,7 +50,7 @@ fn demo_without_unibusctl_starts_nothing() {
     fs::hard_link(node(), &alone).unwrap();
     let refused = environment(&mut Command::new(alone), home.path()).env("PATH", "").arg("demo").output().unwrap();
     assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8(refused.stderr).unwrap().contains("--bin unibus-node --bin unibusctl"));
+    assert!(String::from_utf8(refused.stderr).unwrap().contains("build both with `cargo programs`"));
     assert!(!home.path().join("unibus-dev").exists());
 }
 

@@ -150,7 +150,7 @@ pub fn node() -> PathBuf {
     if !node.exists() {
         let target = ours.ancestors().nth(2).expect("target/debug/unibusctl");
         let mut build = Command::new(env!("CARGO"));
-        build.args(["build", "--workspace", "--locked", "--bin", "unibus-node", "--target-dir"]).arg(target);
+        build.args(["programs", "--target-dir"]).arg(target);
         assert!(build.status().expect("cargo").success(), "unibus-node is not built");
     }
     node

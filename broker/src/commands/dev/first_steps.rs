@@ -23,7 +23,7 @@ impl Unibusctl {
         beside().or_else(on_path).map(Self).ok_or_else(|| {
             format!(
                 "{step}: found no {PROGRAM} beside this program or on the PATH; build both with \
-                 `cargo build --profile try --bin unibus-node --bin {PROGRAM}`, or run `unibus-node dev`"
+                 `cargo programs` in a clone of the repository, or run `unibus-node dev`"
             )
         })
     }
