@@ -98,9 +98,9 @@ fn p7_members_read_what_is_meant_for_them() {
 }
 
 #[test]
-fn p7_a_device_that_was_set_back_seals_nothing_twice_and_gets_lost_keys_again() {
+fn p7_a_device_that_was_set_back_seals_nothing_twice_and_is_given_no_key_twice() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "keys-set-back"]);
-    assert!(passed && output.contains("key-given-again 1") && output.contains("key-withheld 1"), "{output}");
+    assert!(passed && output.contains("key-given-once 1") && output.contains("key-withheld 1"), "{output}");
 }
 
 #[test]

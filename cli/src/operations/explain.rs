@@ -62,8 +62,8 @@ fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool, miss
     let why = match refusal {
         Refusal::KeyPending => missing_key,
         Refusal::Withheld => {
-            "The message was sent before this device joined the room, or its sender has since lost the key. If \
-             another of your devices has made a key backup, run: unibusctl key backup restore"
+            "The message was sent before this device joined the room, or this device or the sender has since lost the \
+             key. If you have a key backup, run: unibusctl key backup restore"
         }
         Refusal::NotEncrypted => {
             "Anybody who controls a node could have written it. Do not trust it, and check the nodes for a break-in"

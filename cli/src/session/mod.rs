@@ -207,8 +207,8 @@ async fn tell(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Outp
             }
             ClientEvent::KeysSetBack => out.hint(
                 "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
-                 elsewhere; the device has created new keys, and will ask senders for the keys of messages that it \
-                 cannot read",
+                 elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it \
+                 may need: unibusctl key backup restore",
             ),
             ClientEvent::FailedOver { from, to, why } if verbose => {
                 out.hint(failover(&client, &from, &to, &why));

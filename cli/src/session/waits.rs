@@ -106,8 +106,8 @@ fn words(client: &Client, event: ClientEvent, verbose: bool) -> Option<String> {
     match event {
         ClientEvent::KeysSetBack => Some(
             "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
-             elsewhere; the device has created new keys, and will ask senders for the keys of messages that it \
-             cannot read"
+             elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it may \
+             need: unibusctl key backup restore"
                 .into(),
         ),
         ClientEvent::FailedOver { from, to, why } if verbose => Some(failover(client, &from, &to, &why)),

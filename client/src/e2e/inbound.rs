@@ -181,8 +181,8 @@ impl InboundSession {
         self.room == room.0
     }
 
-    /// The key from a message on, for a device that was given it before.
-    pub fn again(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
+    /// The key from a message on, for a device that has not been given it in time.
+    pub fn key_from(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
         let exported = self.session.export_at(index)?.to_bytes().into();
         Some(SessionKey { cert: Some(cert), key: Bytes::new(), exported })
     }

@@ -25,13 +25,13 @@ const MESSAGES_MAX: u32 = 1_000;
 const MESSAGES_PER_DEVICE: u32 = 100;
 const AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
 
-/// The devices that were given the key of a session of this device. Kept for longer than the session: a device that
-/// lost the key asks again.
+/// The devices that were given the key of a session of this device. Kept for longer than the session: a device whose
+/// letter could not be sent may ask for the key later.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Given {
     /// The session's `SessionCert`, signed.
     cert: Vec<u8>,
-    /// Each device, with the index of the first message that it may read.
+    /// Each device whose letter was stored, with the index of the first message that it may read.
     pub to: BTreeMap<String, u32>,
     /// Likewise, the devices that may read the session but have no confirmed letter: it is on its way, or could not
     /// be sent.

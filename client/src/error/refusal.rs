@@ -10,7 +10,8 @@ pub enum Refusal {
     /// The key has not arrived: the message was sealed before its sender knew this device, or the key is still on its
     /// way.
     KeyPending,
-    /// Its sender was asked for the key and answered that this device may not have it, or that it is lost.
+    /// Its sender was asked for the key and answered that this device may not have it or was sent it before, or that it
+    /// is lost.
     Withheld,
     /// The session belongs to another room, user, device or key generation than nodes say.
     BadCert,

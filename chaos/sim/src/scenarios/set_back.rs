@@ -1,5 +1,6 @@
 //! Devices whose keys were set back or lost. A machine that is restored from a copy encrypts no two messages with the
-//! same key, and a member who has lost the key of a message gets it again from the sender, if they had it before.
+//! same key, and a sender gives each device the key of a session only once, because a thief of the identity file could
+//! ask for it too.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +18,7 @@ use crate::run::{Report, Run, scripted};
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
-const INVARIANT: &str = "P7 keys that were set back are not used, lost ones come again";
+const INVARIANT: &str = "P7 keys that were set back are not used, and none is given twice";
 
 /// Sets devices back, and checks what the others read.
 pub fn keys_set_back(seed: u64, trace: Option<&Path>) -> Report {
@@ -80,6 +81,10 @@ impl Scene<'_> {
             return Ok(Err(violation));
         }
 
+        // The identity file without its key store opens nothing of the sessions that have ended.
+        let withheld = |count: usize, text: &str| {
+            std::iter::repeat_n(Err(Refusal::Withheld), count).chain([Ok(text.to_owned())]).collect::<Vec<Read>>()
+        };
         let bob = self.program(BOB, &new).await?;
         let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("store-lost", &found, &[const { Err(Refusal::KeyPending) }; 4]) {
@@ -88,7 +93,7 @@ impl Scene<'_> {
         SimRuntime::sleep(A_WHILE).await;
         self.say(ALICE, &alice, "four").await?;
         let found = self.read(BOB, &bob).await?;
-        if let Err(violation) = self.expect("key-given-again", &found, &readable(&["one", "two", "three", "four"])) {
+        if let Err(violation) = self.expect("key-given-once", &found, &withheld(4, "four")) {
             return Ok(Err(violation));
         }
 
@@ -103,15 +108,24 @@ impl Scene<'_> {
             return Ok(Err(violation));
         }
 
+        // A late key is not given twice either. The session of "four" and "five" ends, so that Carol reads on.
+        let carol = self.program(CAROL, &self.dir.join("carol-empty")).await?;
+        self.read(CAROL, &carol).await?;
+        SimRuntime::sleep(A_WHILE).await;
+        self.say(ALICE, &alice, "six").await?;
+        let found = self.read(CAROL, &carol).await?;
+        if let Err(violation) = self.expect("lost-session-ended", &found, &withheld(6, "six")) {
+            return Ok(Err(violation));
+        }
+
         // Both have lost their keys, so the sender has none to give.
         let alice = self.program(ALICE, &self.dir.join("empty")).await?;
         let bob = self.program(BOB, &self.dir.join("third")).await?;
         self.read(BOB, &bob).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "six").await?;
+        self.say(ALICE, &alice, "seven").await?;
         let found = self.read(BOB, &bob).await?;
-        let withheld = [const { Err(Refusal::Withheld) }; 6].into_iter().chain([Ok("six".to_owned())]);
-        Ok(self.expect("key-withheld", &found, &withheld.collect::<Vec<_>>()))
+        Ok(self.expect("key-withheld", &found, &withheld(7, "seven")))
     }
 
     /// Uses one identity file on two machines, for the first time on both at once: both publish.

@@ -42,6 +42,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     siblings.outlast_an_outage().await?;
     siblings.a_reader_answers().await?;
     siblings.a_request_outlives_its_reader().await?;
+    siblings.a_late_letter_opens_what_was_missed().await?;
 
     run.publish(rooms[0], "after").await;
     run.converge().await?;
@@ -59,7 +60,7 @@ fn failed(error: Error) -> Violation {
 struct Siblings<'a> {
     scene: Scene<'a>,
     random: Random,
-    /// The texts that Bob has published.
+    /// The texts that Bob has published for Carol's newest device.
     said: Vec<String>,
 }
 
@@ -115,8 +116,8 @@ impl Siblings<'_> {
     }
 
     /// A program that only reads takes Carol's request from the mailbox, and Bob never publishes again.
-    async fn a_reader_answers(&self) -> Result<(), Violation> {
-        let carol = self.ask_with_an_empty_store("carol-2").await?;
+    async fn a_reader_answers(&mut self) -> Result<(), Violation> {
+        let carol = self.ask_for_a_missed_key("carol-2", 637).await?;
 
         self.read(BOB, &self.program(BOB, "bob").await?).await?;
 
@@ -125,7 +126,7 @@ impl Siblings<'_> {
 
     /// The reader that takes Carol's request ends at any moment.
     async fn a_request_outlives_its_reader(&mut self) -> Result<(), Violation> {
-        let carol = self.ask_with_an_empty_store("carol-3").await?;
+        let carol = self.ask_for_a_missed_key("carol-3", 638).await?;
         let reader = self.program(BOB, "bob").await?;
         // A reader makes about twenty calls until it has answered.
         let platform = self.scene.run.platform(636);
@@ -134,16 +135,42 @@ impl Siblings<'_> {
         let lifetime = (platform.now() - begun) * self.random.below(80) as u32 / 4;
 
         select(pin!(self.read(BOB, &reader)), pin!(SimRuntime::sleep(lifetime))).await;
-        let text = "bob: at last";
-        self.scene.say(BOB, &self.program(BOB, "bob").await?, text).await.map_err(failed)?;
-        self.said.push(text.into());
+        self.say("bob: at last").await?;
 
         self.expect_all("request-kept", &carol).await
     }
 
-    /// Starts a program of Carol that has lost all keys, and so asks Bob for them.
-    async fn ask_with_an_empty_store(&self, keys: &str) -> Result<Sealer<SimPlatform>, Violation> {
-        let carol = self.program(CAROL, keys).await?;
+    /// Bob's session goes on, and Carol's device gets its key without a request.
+    async fn a_late_letter_opens_what_was_missed(&mut self) -> Result<(), Violation> {
+        let carol = self.miss_a_key("carol-4", 639).await?;
+        carol.be_ready().await.map_err(failed)?;
+
+        self.say("bob: with a letter").await?;
+
+        self.expect_all("letter-sent-late", &carol).await
+    }
+
+    /// Gives Carol a new device, and has Bob publish before that device has one-time keys. Returns its program.
+    async fn miss_a_key(&mut self, keys: &str, client: u64) -> Result<Sealer<SimPlatform>, Violation> {
+        let Scene { run, dir, .. } = self.scene;
+        let platform = run.platform(client);
+        let owner = &self.scene.people[CAROL];
+        let fill = |bytes: &mut [u8]| platform.fill_random(bytes);
+        let device = owner.identity().add_device(owner.cluster_id(), platform.wall_ms(), fill, |_| ());
+        let device = device.expect("the first device has the user's key");
+        owner.add_device(&device).await.map_err(failed)?;
+        SimRuntime::sleep(STALE).await;
+
+        self.said.clear();
+        self.say(&format!("bob: for {keys}")).await?;
+        Ok(Sealer::new(run.load().connect(&platform, &device, None).await, &dir.join(keys)))
+    }
+
+    /// Starts a program of Carol that has missed the key of a session which has ended, and so asks Bob for it.
+    async fn ask_for_a_missed_key(&mut self, keys: &str, client: u64) -> Result<Sealer<SimPlatform>, Violation> {
+        let carol = self.miss_a_key(keys, client).await?;
+        // Any change of the policy begins a new epoch.
+        self.scene.people[ALICE].update_room_policy(&self.scene.subject, |policy| policy).await.map_err(failed)?;
         self.read(CAROL, &carol).await?;
         // A message whose key Bob's next reader has to fetch from the mailbox.
         let alice = self.program(ALICE, &format!("alice-for-{keys}")).await?;
@@ -151,7 +178,13 @@ impl Siblings<'_> {
         Ok(carol)
     }
 
-    /// Checks that Carol reads everything that Bob has published.
+    /// Publishes with a new program of Bob.
+    async fn say(&mut self, text: &str) -> Result<(), Violation> {
+        self.said.push(text.into());
+        self.scene.say(BOB, &self.program(BOB, "bob").await?, text).await.map_err(failed)
+    }
+
+    /// Checks that Carol reads everything that Bob has published for her device.
     async fn expect_all(&self, what: &'static str, carol: &Sealer<SimPlatform>) -> Result<(), Violation> {
         SimRuntime::sleep(A_WHILE).await;
         let mut found = self.read(CAROL, carol).await?;

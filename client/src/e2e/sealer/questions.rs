@@ -1,5 +1,8 @@
-//! Requests for keys that did not arrive: a device that lacks a key asks the device that seals with it, which sends
-//! again what it sent before. A request begins a new Olm session, so that a broken one does not matter.
+//! Requests for keys that did not arrive: a device that lacks a key asks the device that seals with it. A request
+//! begins a new Olm session, so that a broken one does not matter.
+//!
+//! A request proves only the device's identity, which a thief of the identity file has too. Each device is therefore
+//! given the key of a session once, unless the room shares its history.
 //!
 //! Only one program of a device gets a letter, and it may end at any moment. So a request stays in the store until
 //! some program has answered it.
@@ -15,7 +18,7 @@ use super::recipients::Recipient;
 use super::{Sealer, State};
 use crate::e2e::Refusal;
 use crate::e2e::inbound::{Hex, InboundSession};
-use crate::e2e::outbound::Given;
+use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::roster::{Roster, place_of};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
@@ -203,19 +206,24 @@ impl<P: Platform> Sealer<P> {
         // A revoked device keeps the keys that it has, and is given none again.
         let asker = DeviceName { user: question.user.clone(), device_id: question.device.clone().into() };
         let Some(asker) = self.member_device(state, room, &asker).await? else { return Ok(()) };
-        let given = self.read(|records| Self::given(records, &state.rosters[&room], &asker, &question.session_id));
-        let content = match given.await? {
-            Ok(key) => Content::SessionKey(key),
-            Err(reason) => {
-                let session_id = question.session_id.to_vec().into();
-                Content::KeyWithheld(KeyWithheld { session_id, reason: reason.into() })
+        let session_id = &question.session_id;
+        match self.read(|records| Self::owed_key(records, &state.rosters[&room], &asker, session_id)).await? {
+            Ok(key) => {
+                if self.write(&asker, Content::SessionKey(key), false).await? {
+                    self.change(|records| confirm_answer(records, &asker, session_id)).await?;
+                }
+                Ok(())
             }
-        };
-        self.write(&asker, content, false).await.map(drop)
+            Err(reason) => {
+                self.change(|records| end_lost_session(records, &asker, session_id)).await?;
+                let withheld = KeyWithheld { session_id: session_id.to_vec().into(), reason: reason.into() };
+                self.write(&asker, Content::KeyWithheld(withheld), false).await.map(drop)
+            }
+        }
     }
 
     /// The key from the first message on that the device may read; else the reason why it is withheld.
-    fn given(
+    fn owed_key(
         records: &Records<'_, P>,
         roster: &Roster,
         to: &Recipient,
@@ -226,11 +234,39 @@ impl<P: Platform> Sealer<P> {
         // The asking device was found among the members of this room only.
         let opening = opening.filter(|opening| opening.is_of(to.room));
         let (Some(given), Some(mut opening)) = (given, opening) else { return Ok(Err(WithheldReason::Lost)) };
-        let from = match given.first_index(&to.device.to_string()) {
+        let from = match given.due.get(&to.device.to_string()) {
             _ if opening.is_shared(roster) => opening.first_index(),
-            Some(from) => from,
+            Some(from) => *from,
             None => return Ok(Err(WithheldReason::NotShared)),
         };
-        Ok(opening.again(given.cert(), from).ok_or(WithheldReason::Lost))
+        Ok(opening.key_from(given.cert(), from).ok_or(WithheldReason::Lost))
     }
+}
+
+/// Records that the answer with a session's key lies in a device's mailbox.
+fn confirm_answer<P: Platform>(records: &mut Records<'_, P>, to: &Recipient, session_id: &[u8]) -> Result<(), Error> {
+    let place = Given::place(session_id);
+    let device = to.device.to_string();
+    if let Some(mut given) = records.get::<Given>(&place)?
+        && let Some(&from) = given.due.get(&device)
+    {
+        given.confirm(device, from);
+        records.put(&place, &given);
+    }
+    Ok(())
+}
+
+/// Ends the room's running session if a device asks for a key that it was sent. That device has lost its keys, and can
+/// read later messages only under a new one.
+fn end_lost_session<P: Platform>(
+    records: &mut Records<'_, P>,
+    asker: &Recipient,
+    session_id: &[u8],
+) -> Result<(), Error> {
+    let was_sent = |given: &Given| given.to.contains_key(&asker.device.to_string());
+    let has_lost_keys = records.get::<Given>(&Given::place(session_id))?.is_some_and(|given| was_sent(&given));
+    if has_lost_keys && OutboundSession::load(records, asker.room)?.is_some_and(|sealing| was_sent(&sealing.given)) {
+        records.remove(&OutboundSession::place(asker.room));
+    }
+    Ok(())
 }

@@ -322,14 +322,15 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(match self.is_lasting().await? {
             true if self.client.room(message.room_id).await?.keyrings => format!(
-                "The sender, {user} (device {device}), sent the key only in letters, and this device got none. If it should \
+                "The sender, {user} (device {device}), sent the key only in letters, and this device has none. If it should \
                  have, the sender has now been asked, and answers when they next publish to a forward-secret room or with a \
-                 client older than 0.2. If another of your devices has made a key backup, run: unibusctl key backup restore"
+                 client older than 0.2. A key that was lost with a key store is not sent again. If you have a key backup, \
+                 run: unibusctl key backup restore"
             ),
             true => "This device has no key for the message. It was probably published before you were a member, or before \
-                 this device first used an encrypted room. If it was published later, the sender has now been asked for the \
-                 key and will send it when they next publish, unless their device has lost its key store too. If another \
-                 of your devices has made a key backup, run: unibusctl key backup restore"
+                 this device first used an encrypted room. If you were a member, the sender has now been asked for the key, \
+                 and answers when they next publish. A key that was lost with a key store is not sent again. If you have a \
+                 key backup, run: unibusctl key backup restore"
                 .into(),
             false => format!(
                 "The sender, {user} (device {device}), sent the key only in letters, because their client is older than 0.2 or the room \

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::id::{DeviceId, RoomId};
-use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, device_letter::Content};
+use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey, device_letter::Content};
 
 use super::Sealer;
 use super::recipients::Recipient;
+use crate::e2e::inbound::InboundSession;
 use crate::e2e::olm::Olm;
 use crate::e2e::outbound::{Given, OutboundSession};
 use crate::e2e::store::Records;
@@ -22,7 +23,7 @@ type OneTimeKeys = BTreeMap<DeviceId, Vec<u8>>;
 
 /// Sealed letters with the key of a session.
 pub(super) struct KeyLetters {
-    /// Index of the first message that the key opens.
+    /// Index of the next message when they were sealed.
     from: u32,
     mail: Vec<OutgoingMail>,
 }
@@ -102,10 +103,18 @@ impl<P: Platform> Sealer<P> {
         let partners = Olm::partners(records)?;
         let session_key = sealing.key();
         for to in missing {
-            sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
+            let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
+            // A device gets only one letter for a session, so a late one also opens the messages that it has missed.
+            // It has the current key too, for clients that never ask for keys and so cannot import an exported one.
+            let mut key = session_key.clone();
+            if due_from < letters.from
+                && let Some(earlier) = earlier_key(records, sealing, due_from)?
+            {
+                key.exported = earlier.exported;
+            }
             // Another program may have begun an Olm session since the claim, and the recipient keeps only a few.
             let one_time_key = one_time_keys.get(&to.device).filter(|_| !partners.contains(&to.device));
-            let content = Content::SessionKey(session_key.clone());
+            let content = Content::SessionKey(key);
             match self.seal_letter(records, &olm, to, one_time_key.map(Vec::as_slice), content) {
                 // A device without a one-time key is sent the key once it has published some.
                 Ok(mail) => letters.mail.extend(mail),
@@ -165,6 +174,16 @@ impl<P: Platform> Sealer<P> {
         }
         Ok(keys)
     }
+}
+
+/// The key of a session from an earlier message on; `None` if this store keeps no keys for reading.
+fn earlier_key<P: Platform>(
+    records: &Records<'_, P>,
+    sealing: &OutboundSession,
+    from: u32,
+) -> Result<Option<SessionKey>, Error> {
+    let opening = records.get::<InboundSession>(&InboundSession::place(&sealing.id()))?;
+    Ok(opening.and_then(|mut opening| opening.key_from(sealing.given.cert(), from)))
 }
 
 fn device_of(name: Option<&DeviceName>) -> Option<String> {
