@@ -31,6 +31,7 @@ mod retention;
 mod rooms;
 mod root;
 mod settings;
+mod signed_times;
 mod simulation;
 mod space;
 mod state;

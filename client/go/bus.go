@@ -409,7 +409,7 @@ func (wanted roomPolicy) compare(subject string, policy *v1.RoomPolicy) error {
 
 func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*Room, error) {
 	// The id begins with 6 bytes of the time, so that rooms sort by age.
-	now := b.conn.NowMs()
+	now := uint64(time.Now().UnixMilli())
 	e := &v1.RosterEvent{
 		RoomId:                append(binary.BigEndian.AppendUint64(nil, now)[2:], signed.Random(10)...),
 		Op:                    v1.RosterOp_ROSTER_OP_CREATE,
@@ -417,7 +417,6 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 		SubjectUser:           b.User(),
 		SubjectKeyFingerprint: b.identity.Device.UserKeyFingerprint,
 		Role:                  v1.RoomRole_ROOM_ROLE_ADMIN,
-		CreatedMs:             now,
 		Policy: &v1.RoomPolicy{
 			Encrypt:      wanted.Encrypted,
 			Persist:      wanted.Stored,

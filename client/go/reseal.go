@@ -79,10 +79,8 @@ func (s *State) reseal(ctx context.Context, entry *Entry, result *Resealed) erro
 
 // isDueAsSigned reports whether the end of a delay, which only the nodes state, fits the time of its signature.
 func (e *Entry) isDueAsSigned() bool {
-	// Readers tolerate the same difference between clocks.
-	const skew = 5 * time.Minute
 	delay, isDelay := e.terms.Timetable.GetTimes().(*v1.Timetable_AfterMs)
-	return !isDelay || e.Due.Sub(dueTime(e.terms.SignedMs+delay.AfterMs)).Abs() <= skew
+	return !isDelay || e.Due.Sub(dueTime(e.terms.SignedMs+delay.AfterMs)).Abs() <= scheduleSkew
 }
 
 // writeAgain returns the write that replaces an entry by an equal one.

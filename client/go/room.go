@@ -198,7 +198,6 @@ func (r *Room) change(ctx context.Context, e *v1.RosterEvent) error {
 // appendEvent signs and stores an event that has its place in the roster, and pins it.
 func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
 	e.RoomId = []byte(r.id)
-	e.CreatedMs = r.bus.conn.NowMs()
 	event, actor, err := r.bus.keys.SignEvent(ctx, e)
 	if err != nil {
 		return err

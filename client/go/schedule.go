@@ -66,7 +66,7 @@ func (s *State) Schedule(
 	w.times = when.times
 	err := timetable.Check(w.times)
 	if calendar := w.times.GetCalendar(); calendar != nil && err == nil {
-		w.times, err = timetable.Compile(calendar.Expression, calendar.Zone, time.UnixMilli(int64(s.conn.NowMs())))
+		w.times, err = timetable.Compile(calendar.Expression, calendar.Zone, time.Now())
 	}
 	if err != nil {
 		return Written{}, err

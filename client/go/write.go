@@ -16,6 +16,8 @@ const (
 	writerIDBytes = 8
 	// A write is repeated for at most half of the time for which the nodes remember its answer.
 	repeatMax = 150 * time.Second
+	// Readers tolerate this difference between the signing of a schedule and its start.
+	scheduleSkew = 5 * time.Minute
 )
 
 // WriteOption is an option of [State.Put], [State.Delete], [State.Schedule] and [State.Unschedule].
@@ -138,6 +140,37 @@ func unexpected(answer *v1.WriteStateResponse) error {
 	return fault.New(fault.VersionSkew, "the node answered a write with the unexpected outcome %v", answer.Outcome)
 }
 
+// scheduleStartMs returns the time from which a schedule counts. No occurrence from before it fires, even if the nodes'
+// agreed time is behind.
+func (s *State) scheduleStartMs(ctx context.Context, w write) (uint64, error) {
+	now := time.Now()
+	nowMs := uint64(now.UnixMilli())
+	if s.seals == nil {
+		// Nothing is signed in this room, and the nodes' time keeps a clock that is ahead from holding the schedule back.
+		return min(nowMs, s.conn.NowMs()), nil
+	}
+
+	// Readers refuse a firing that is early by the signed time, so a node must not be able to move that time back.
+	aheadOf := func(nodesMs uint64) time.Duration { return now.Sub(time.UnixMilli(int64(min(nodesMs, nowMs)))) }
+	_, isAtFixedTime := w.times.GetTimes().(*v1.Timetable_AtMs)
+	if w.isRemoval || isAtFixedTime || aheadOf(s.conn.NowMs()) <= scheduleSkew {
+		return nowMs, nil
+	}
+
+	// The time of the last sign-in is outdated if this machine was suspended since.
+	challenge, err := v1.NewAuthServiceClient(s.conn).Challenge(ctx, &v1.ChallengeRequest{})
+	if err != nil {
+		return 0, fault.Harmless(err)
+	}
+	if ahead := aheadOf(challenge.NowMs); ahead > scheduleSkew {
+		const problem = "schedule %q: this machine's clock is %s ahead of the nodes' clocks, expected at most %s, " +
+			"because the schedule would be late by that time; nothing was written"
+		err := fault.New(fault.Invalid, problem, w.name, ahead.Round(time.Second), scheduleSkew)
+		return 0, fault.Advise(err, "correct the clock that is wrong, which `date -u` shows here and on the nodes")
+	}
+	return nowMs, nil
+}
+
 // decide sends a write until the nodes have decided it.
 func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, error) {
 	if err := w.check(); err != nil {
@@ -148,8 +181,10 @@ func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, er
 		terms.TtlMs = millis(*w.ttl)
 	}
 	if w.kind == scheduleKind {
-		// No occurrence from before this time fires, even if the nodes' agreed time is behind.
-		terms.SignedMs = min(s.conn.NowMs(), uint64(time.Now().UnixMilli()))
+		var err error
+		if terms.SignedMs, err = s.scheduleStartMs(ctx, w); err != nil {
+			return nil, err
+		}
 	}
 	switch {
 	case w.isRemoval:

@@ -199,7 +199,7 @@ impl<P: Platform> Client<P> {
         self.check_settings(&format!("create room {subject}"), &settings, None).await?;
         let RoomSettings { policy, until_acked, keyrings, guests, private } = settings;
         let spare = Box::pin(self.spare_admin_for(subject, &settings)).await?;
-        let id = mint(self.core.cluster_ms(), random(&self.core.platform));
+        let id = mint(self.core.signing_ms(), random(&self.core.platform));
         let event = RosterEvent {
             room_id: id.to_bytes(),
             op: RosterOp::Create.into(),

@@ -12,7 +12,7 @@ use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
-use unibus_proto::v1::{self, RoomPolicy, RosterEntry, RosterEvent, RosterOp, Signed};
+use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEvent, RosterOp, Signed};
 
 use super::rooms::{RESIGNS_MAX, RoomKey};
 use super::succession::Memberships;
@@ -95,6 +95,9 @@ pub(crate) trait Pins: Send + Sync {
 
     /// The fingerprint that the device accepts for a user; `None` if only the nodes know the user.
     fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>>;
+
+    /// The latest signed time of creation among the rooms that the device pins, or has pinned, under a subject.
+    fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>>;
 
     /// Remembers an encrypted or signed room that the device has created, in this `history` of the cluster.
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>>;
@@ -237,6 +240,7 @@ impl<P: Platform> Client<P> {
 
     pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
         let version = self.own_list_version().await?;
+        let created_ms = self.time_of(&event).await?;
         let (identity, cluster) = (self.identity(), self.cluster_id());
         let prove = || (identity.device_id(), identity.actor_proof(cluster));
         let (device, proof) = self.core.proof.get_or_init(prove);
@@ -244,10 +248,35 @@ impl<P: Platform> Client<P> {
             actor_user: identity.handle.as_str().into(),
             actor_device: device.to_bytes(),
             actor_list_version: version,
-            created_ms: self.core.cluster_ms(),
+            created_ms,
             ..event
         };
         Ok((Signed::sign(cluster, &event, &[&identity.device_key]), proof.clone()))
+    }
+
+    /// The time that an event states. It is that of this device's clock, within the bounds that other devices check, so
+    /// that a wrong clock does not make them refuse the event.
+    async fn time_of(&self, event: &RosterEvent) -> Result<u64, Error> {
+        let mut time_ms = self.core.signing_ms();
+
+        // Devices take the later of two rooms for the successor. A plaintext room is never dated forward: a stranger's
+        // earlier room could then make it pass for the successor of future encrypted ones.
+        if event.op() == RosterOp::Create
+            && event.policy.is_some_and(|policy| policy.encrypt)
+            && let (Some(pins), Ok(subject)) = (&self.pins, event.subject.parse::<Subject>())
+            && let Some(earlier_ms) = pins.latest_creation_ms(&subject).await?
+        {
+            time_ms = time_ms.max(earlier_ms.saturating_add(1));
+        }
+
+        // The nodes decide whether a device or an invitation has expired. Members refuse a whole roster in which an event
+        // is dated after that.
+        let device_end_ms = Some(self.identity().expires_ms).filter(|end_ms| *end_ms > 0);
+        let invitation =
+            event.invitation.as_ref().and_then(|proof| proof.invitation.as_ref()?.decode_unverified().ok());
+        let invitation_end_ms =
+            invitation.map(|it: RoomInvitation| it.expires_ms).filter(|end_ms| self.core.cluster_ms() < *end_ms);
+        Ok(device_end_ms.into_iter().chain(invitation_end_ms).fold(time_ms, |time_ms, end_ms| time_ms.min(end_ms - 1)))
     }
 }
 

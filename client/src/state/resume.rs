@@ -6,8 +6,8 @@ use unibus_proto::v1::timetable::Times;
 use super::{Entry, RoomState, StateError, When, Write, Written};
 use crate::{Error, ErrorCode, Handover, Platform};
 
-/// Tolerated difference between the signing of a delay and its start, as readers tolerate for its message.
-const SKEW_MS: u64 = 5 * 60_000;
+/// Tolerated difference between the signing of a schedule and its start, as readers tolerate for its messages.
+pub(super) const SKEW_MS: u64 = 5 * 60_000;
 
 impl<P: Platform> RoomState<P> {
     /// Resumes a schedule or a delayed message by [signing it again](Self::sign_again). `None` if it does not exist.

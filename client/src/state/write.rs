@@ -7,10 +7,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_machine::{BATCH_IDS_LEVEL, check_write};
 use unibus_proto::code::Outcome;
+use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
 };
 
+use super::resume::SKEW_MS;
 use super::when::{comparable, millis};
 use super::{RoomState, StateError, When};
 use crate::e2e::Rank;
@@ -136,6 +138,36 @@ impl<P: Platform> Write<P> {
         })
     }
 
+    /// The time from which a schedule counts. No occurrence from before it fires, even if the nodes' agreed time is behind.
+    async fn schedule_start_ms(&self) -> Result<u64, Error> {
+        let core = self.state.core();
+        let own_ms = core.signing_ms();
+        if self.state.inner.seals.is_none() {
+            // Nothing is signed in this room, and the nodes' time keeps a clock that is ahead from holding the schedule back.
+            return Ok(own_ms.min(core.cluster_ms()));
+        }
+
+        // Readers refuse a firing that is early by the signed time, so a node must not be able to move that time back.
+        let times = self.terms.timetable.as_ref().and_then(|timetable| timetable.times.as_ref());
+        let counts_from_start = !matches!(times, None | Some(Times::AtMs(_)));
+        if counts_from_start && own_ms.saturating_sub(core.cluster_ms()) > SKEW_MS {
+            // The time of the last sign-in is outdated if this machine was suspended since.
+            let ahead_ms = own_ms.saturating_sub(self.state.inner.client.node_time_ms().await?);
+            if ahead_ms > SKEW_MS {
+                let message = format!(
+                    "schedule {:?}: this machine's clock is {} s ahead of the nodes' clocks, expected at most {} s, \
+                     because the schedule would be late by that time; nothing was written. Correct the clock that is \
+                     wrong, which `date -u` shows here and on the nodes",
+                    self.request.name,
+                    ahead_ms / 1_000,
+                    SKEW_MS / 1_000
+                );
+                return Err(Error::new(ErrorCode::Invalid, message));
+            }
+        }
+        Ok(own_ms)
+    }
+
     /// Content is sealed again if the room or the key has changed meanwhile.
     async fn seal_and_send(mut self) -> Result<WriteStateResponse, Error> {
         let name = &self.request.name;
@@ -148,9 +180,7 @@ impl<P: Platform> Write<P> {
         self.prepare_headers().await?;
         self.terms.ttl_ms = self.ttl.map_or(0, millis);
         if self.request.kind() == StateKind::Schedule {
-            // No occurrence from before this time fires, even if the nodes' agreed time is behind.
-            let core = self.state.core();
-            self.terms.signed_ms = core.cluster_ms().min(core.platform.wall_ms());
+            self.terms.signed_ms = self.schedule_start_ms().await?;
         }
         self.request.content =
             self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });

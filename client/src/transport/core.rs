@@ -141,7 +141,16 @@ impl<P: Platform> Core<P> {
         *self.told.lock() = Some((self.platform.now(), ms));
     }
 
-    /// The time by the nodes' clocks, as this machine's may be wrong. Known from the first sign-in on.
+    /// The time that this device signs: that of its own clock, in milliseconds since the Unix epoch.
+    pub fn signing_ms(&self) -> u64 {
+        if unibus_machine::mutants::is("node-time-signed") {
+            return self.cluster_ms();
+        }
+        self.platform.wall_ms()
+    }
+
+    /// The time by the nodes' clocks, for values that the nodes compare with them. Known from the first sign-in on. A node
+    /// can state any time, so nothing that other devices trust may rest on it.
     pub fn cluster_ms(&self) -> u64 {
         let told = *self.told.lock();
         let since = |at: Duration| self.platform.now().saturating_sub(at).as_millis() as u64;

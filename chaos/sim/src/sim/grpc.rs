@@ -107,6 +107,11 @@ impl SimPlatform {
         self
     }
 
+    /// The same platform with another clock.
+    pub fn with_clock(self, clock: SimClock) -> Self {
+        Self { clock, ..self }
+    }
+
     /// The same platform with all calls going through `interceptor`.
     pub(super) fn intercepted(self, interceptor: Interceptor) -> Self {
         Self { interceptor: Some(interceptor), ..self }

@@ -89,21 +89,20 @@ pub(super) struct Resolved {
 }
 
 impl Rule {
-    /// Resolves a moment by the clock of a node, as that of this machine may be wrong.
+    /// Resolves a moment, and compares it with the clock of a node.
     pub(super) async fn resolve(self, client: &Client) -> Result<Resolved, Failure> {
         let (moment, field) = match self {
             Self::Compiled(when) => return Ok(Resolved { warnings: when.warnings(), when, past: None }),
             Self::At(moment, field) => (moment, field),
         };
-        let now_ms = client.node_time_ms().await?;
-        let resolved = moment.resolve(now_ms, Twice::AsCron);
-        let (time_ms, note) = resolved.map_err(|why| Failure::usage(format!("{field}: {why}")))?;
+        let nodes_ms = client.node_time_ms().await?;
+        let (time_ms, note) = time_to_sign(moment, field, now_ms(), nodes_ms)?;
 
-        let past = (time_ms + LATENESS_MAX_MS <= now_ms).then(|| {
+        let past = (time_ms + LATENESS_MAX_MS <= nodes_ms).then(|| {
             let message = format!(
                 "{field}: {} is in the past; expected a time after {}, which is the current time on the cluster's nodes",
                 rfc3339(time_ms),
-                rfc3339(now_ms)
+                rfc3339(nodes_ms)
             );
             Failure::usage(message).remedy(match moment {
                 Moment::At(_) => "give a later time, or publish the message without a delay",
@@ -113,6 +112,23 @@ impl Rule {
         let warnings = Vec::from_iter(note.map(|note| format!("{field}: {note}")));
         Ok(Resolved { when: When::at(time_ms.max(1)), warnings, past })
     }
+}
+
+/// Resolves a moment by this machine's clock, because a node must not choose a time that the device signs. That clock may
+/// be wrong too, so a time without a date is refused if the nodes have another date.
+fn time_to_sign(moment: Moment, field: &str, own_ms: u64, nodes_ms: u64) -> Result<(u64, Option<String>), Failure> {
+    let resolve =
+        |now_ms| moment.resolve(now_ms, Twice::AsCron).map_err(|why| Failure::usage(format!("{field}: {why}")));
+    let resolved = resolve(own_ms)?;
+    if matches!(moment, Moment::DaysAgo(..)) && resolve(nodes_ms)?.0 != resolved.0 {
+        let message = format!(
+            "{field}: the day is ambiguous, because it is {} on this machine and {} on the cluster's nodes",
+            rfc3339(own_ms),
+            rfc3339(nodes_ms)
+        );
+        return Err(Failure::usage(message).remedy("write the time with its date, like 'YYYY-MM-DD 09:00'"));
+    }
+    Ok(resolved)
 }
 
 /// Parses a time that a person at this machine gives, which may be a local one.
@@ -166,4 +182,21 @@ pub fn fired_early(message: &Received, refusal: Refusal) -> Option<String> {
     (refusal == Refusal::KeyPending && due_ms > now_ms() + LATENESS_MAX_MS).then(|| {
         format!("it is not due until {}, so the nodes' clocks were ahead, or this machine's is behind", rfc3339(due_ms))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_do_not_choose_the_day_of_a_time() {
+        let own_ms = 1_797_000_000_000;
+        let later_ms = own_ms + 20 * 24 * 3_600_000;
+        let today = Moment::DaysAgo(0, jiff::civil::time(9, 0, 0, 0));
+        let signed = |moment, nodes_ms| time_to_sign(moment, "--at", own_ms, nodes_ms).ok().map(|(ms, _)| ms);
+
+        assert_eq!(signed(today, own_ms), Some(today.resolve(own_ms, Twice::AsCron).unwrap().0));
+        assert_eq!(signed(today, later_ms), None);
+        assert_eq!(signed(Moment::Ago(Duration::ZERO), later_ms), Some(own_ms));
+    }
 }

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -94,7 +95,7 @@ func (k *Keys) CheckNewRoom(subject string, policy *v1.RoomPolicy) error {
 	return k.trust.checkNewRoom(subject, policy, k.ownKey())
 }
 
-// SignEvent completes a roster event with this device as its actor, and signs it.
+// SignEvent completes a roster event with this device as its actor and with its time, and signs it.
 func (k *Keys) SignEvent(ctx context.Context, e *v1.RosterEvent) (*v1.Signed, *v1.ActorProof, error) {
 	own := k.identity.Device
 	devices, err := v1.NewDeviceServiceClient(k.conn).GetDeviceList(ctx, &v1.GetDeviceListRequest{User: own.User})
@@ -105,10 +106,35 @@ func (k *Keys) SignEvent(ctx context.Context, e *v1.RosterEvent) (*v1.Signed, *v
 	if err := k.cluster.Verify(devices.DeviceList, list, k.identity.UserKey); err != nil {
 		return nil, nil, deviceLie(own.User, err.Error())
 	}
+	if e.CreatedMs, err = k.timeOf(e); err != nil {
+		return nil, nil, err
+	}
 	e.ActorUser = own.User
 	e.ActorDevice = own.DeviceId
 	e.ActorListVersion = list.Version
 	return k.cluster.Sign(e, k.identity.Signer), k.proof, nil
+}
+
+// timeOf returns the time that an event states. A node can state any time, so it is that of this device's clock, within
+// the bounds that other devices check.
+func (k *Keys) timeOf(e *v1.RosterEvent) (uint64, error) {
+	timeMs := nowMs()
+
+	// Devices take the later of two rooms for the successor. A plaintext room is never dated forward: a stranger's
+	// earlier room could then make it pass for the successor of future encrypted ones.
+	if e.Op == v1.RosterOp_ROSTER_OP_CREATE && e.Policy.GetEncrypt() {
+		earlierMs, err := k.latestCreationMs(e.Subject)
+		if err != nil {
+			return 0, err
+		}
+		timeMs = max(timeMs, min(earlierMs, math.MaxUint64-1)+1)
+	}
+
+	// The nodes decide whether a device has expired. Members refuse a whole roster in which an event is dated after that.
+	if endMs := k.identity.Device.ExpiresMs; endMs > 0 {
+		timeMs = min(timeMs, endMs-1)
+	}
+	return timeMs, nil
 }
 
 func (k *Keys) state(room string) *roomState {

@@ -117,6 +117,40 @@ func (k *Keys) pinCreatedSubject(e *v1.RosterEvent) error {
 	return err
 }
 
+// latestCreationMs returns the latest signed time of creation among the rooms that this device pins, or has pinned, under
+// a subject. It is 0 if there is none.
+func (k *Keys) latestCreationMs(subject string) (uint64, error) {
+	stored, former, err := k.store.subject(subject)
+	if err != nil {
+		return 0, err
+	}
+	var own subjectPin
+	if _, err := k.pins.load(subjectRecord(subject), &own); err != nil {
+		return 0, err
+	}
+
+	var latestMs uint64
+	if former != nil {
+		latestMs = former.CreatedMs
+	}
+	for source, pin := range []subjectPin{goPins: own, keyStorePins: stored} {
+		if pin.Room == nil {
+			continue
+		}
+		known, err := k.loadRoom(pinSource(source), string(pin.Room))
+		if err != nil {
+			return 0, err
+		}
+		latestMs = max(latestMs, known.Lineage.CreatedMs)
+	}
+	for _, pinned := range k.trust.Rooms {
+		if pinned.Subject == subject {
+			latestMs = max(latestMs, pinned.CreatedMs)
+		}
+	}
+	return latestMs, nil
+}
+
 // checkStoredSubject compares a claim with the key store, and returns the room there that the claim supersedes.
 func (k *Keys) checkStoredSubject(ctx context.Context, c claim, superseded []byte) ([]byte, error) {
 	pin, former, err := k.store.subject(c.subject)

@@ -71,6 +71,9 @@ fn lie(what: &str) -> Error {
 impl<P: Platform> Sealer<P> {
     /// Invites the user of a new token, in place of any unused invitation of that user. Returns the end of its validity, in
     /// milliseconds since the Unix epoch. Needs the cluster's admin role.
+    ///
+    /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error is
+    /// `INVALID` if the invitation would have expired already by the nodes' clocks.
     pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
         check(terms)?;
         self.client.who_am_i().await?;
@@ -81,7 +84,7 @@ impl<P: Platform> Sealer<P> {
         let mut invitation = Invitation {
             user: token.user.to_string(),
             invitation_key: Bytes::copy_from_slice(&key),
-            expires_ms: self.client.core.cluster_ms().saturating_add(terms.lifetime.as_millis() as u64),
+            expires_ms: self.expiry(&token.user, terms.lifetime)?,
             actor_user: identity.handle.to_string(),
             rooms: Vec::new(),
             root: wire(self.client.root()),
@@ -109,6 +112,26 @@ impl<P: Platform> Sealer<P> {
             }
         }
         Ok(invitation.expires_ms)
+    }
+
+    /// The end of an invitation. The nodes' time can only bring it forward, so neither they nor a wrong clock of this
+    /// machine can extend it alone.
+    fn expiry(&self, user: &Handle, lifetime: Duration) -> Result<u64, Error> {
+        let lifetime_ms = lifetime.as_millis() as u64;
+        let own_ms = self.client.core.signing_ms();
+        let nodes_ms = self.client.core.cluster_ms();
+        let behind_ms = nodes_ms.saturating_sub(own_ms);
+        if behind_ms > lifetime_ms {
+            let message = format!(
+                "invite {user}: this machine's clock is {} s behind the nodes' clocks, so an invitation for {} s would \
+                 have expired already; nothing was changed. Correct the clock that is wrong, which `date -u` shows here \
+                 and on the nodes",
+                behind_ms / 1_000,
+                lifetime.as_secs()
+            );
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        Ok(own_ms.min(nodes_ms).saturating_add(lifetime_ms))
     }
 
     /// The fields of an invitation that describe a room, from its verified roster if it has one.

@@ -9,6 +9,7 @@ use futures::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
 
 use super::pins::room_place;
@@ -79,6 +80,10 @@ impl<P: Platform> Pins for OwnChanges<P> {
 
     fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>> {
         Box::pin(self.sealer.fingerprint_of(user))
+    }
+
+    fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>> {
+        Box::pin(self.sealer.latest_creation_ms(subject))
     }
 
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>> {

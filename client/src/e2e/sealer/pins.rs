@@ -113,6 +113,17 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
+    /// The latest signed time of creation among the rooms that the trust file and the key store pin under a subject, and
+    /// the removed room that it stood for.
+    pub(super) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
+        let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
+        known.extend(self.former(subject).await?);
+        if let Some(room) = self.stored_pin(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
+            known.extend(self.read(|records| rosters::lineage(records, room)).await?);
+        }
+        Ok(known.iter().map(|lineage| lineage.created_ms).max())
+    }
+
     /// Looks up a room and its members, ordered by handle. The policy and the members of an encrypted or signed room
     /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
     pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {

@@ -67,7 +67,8 @@ impl<P: Platform> Sealer<P> {
         self.forget_former(subject).await
     }
 
-    async fn former(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
+    /// The lineage of the encrypted room that a subject stood for last.
+    pub(super) async fn former(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
         if !self.store().await?.exists() {
             return Ok(None);
         }
