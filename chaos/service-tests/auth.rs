@@ -4,12 +4,18 @@ use prost::Message;
 use unibus_broker_core::service::Caller;
 use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::log::NodeRekey;
+use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::*;
 
 use crate::cluster::{
-    CLUSTER, Cluster, User, add_user, claims, eventually, identity, sign_in_with_list, signed, unique,
+    CLUSTER, Cluster, User, add_user, claims, eventually, identity, sign_in_with_list, sign_key, signed, unique,
 };
 use crate::simulation::simulate;
+
+const MINUTE_MS: i64 = 60_000;
+const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
 
 #[test]
 fn a_user_signs_in_and_every_node_accepts_the_token() {
@@ -99,6 +105,71 @@ fn a_token_is_worth_nothing_when_altered_or_when_its_user_is_revoked() {
 }
 
 #[test]
+fn a_token_from_the_future_is_refused_until_its_time() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let service = cluster.service(1);
+        let clock = cluster.hosts.clock(NodeId(1));
+        let alice = cluster.user("alice", 1).await;
+        clock.set_error(20 * DAY_MS);
+        let early = User::sign_in(service.clone(), alice.identity.clone()).await.unwrap();
+
+        for error_ms in [0, 10 * DAY_MS, 20 * DAY_MS - MINUTE_MS] {
+            clock.set_error(error_ms);
+            let of_call = service.authenticate(&early.token).await.unwrap_err();
+            let of_stream = service.reauthenticate(&early.caller).await.unwrap_err();
+            for refusal in [of_call, of_stream] {
+                assert_eq!(refusal.code, ErrorCode::Unauthenticated);
+                assert!(refusal.message.contains("not valid yet"), "{refusal}");
+            }
+            User::sign_in(service.clone(), alice.identity.clone()).await.expect("a new sign-in helps");
+        }
+        clock.set_error(20 * DAY_MS - 10_000);
+        assert_eq!(service.authenticate(&early.token).await.unwrap(), early.caller, "clocks may differ a little");
+    });
+}
+
+#[test]
+fn all_nodes_accept_each_others_tokens_although_their_clocks_differ() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        cluster.hosts.clock(NodeId(2)).set_error(DAY_MS);
+        cluster.hosts.clock(NodeId(3)).set_error(-DAY_MS);
+
+        for issuer in 1..=3 {
+            let signed_in = User::sign_in(cluster.service(issuer), alice.identity.clone()).await.unwrap();
+            for node in 1..=3 {
+                assert_eq!(cluster.service(node).authenticate(&signed_in.token).await.unwrap(), signed_in.caller);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_token_that_a_node_has_seen_ends_with_the_key_that_countersigned_it() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let bob = cluster.user("bob", 2).await;
+        let service = cluster.service(2);
+        service.authenticate(&alice.token).await.unwrap();
+
+        let rekey = NodeRekey {
+            request_id: unique(16),
+            node_id: 1,
+            sign_key: sign_key(9).verifying_key().to_bytes().to_vec().into(),
+            actor: Caller::Local.actor(),
+            ..NodeRekey::default()
+        };
+        service.shards().propose_and_see(GroupId::META, Command::NodeRekey(rekey)).await.unwrap();
+
+        assert_eq!(service.authenticate(&alice.token).await.unwrap_err().code, ErrorCode::Unauthenticated);
+        assert_eq!(service.authenticate(&bob.token).await.unwrap(), bob.caller, "another node has countersigned it");
+    });
+}
+
+#[test]
 fn users_are_managed_by_admins_only_and_never_overwritten() {
     simulate(async {
         let cluster = Cluster::start(1).await;
@@ -180,7 +251,7 @@ fn any_node_takes_a_nonce_that_another_one_gave_and_once() {
         }
         let orphan =
             SignInRequest { claims: Some(signed(&alice, &claims(&giver, &alice))), ..SignInRequest::default() };
-        cluster.firewall.cut(unibus_proto::id::NodeId(2));
+        cluster.firewall.cut(NodeId(2));
         let refused = other.sign_in(orphan).await.expect_err("its node cannot be asked");
         assert_eq!(refused.code, ErrorCode::Unauthenticated);
         assert!(

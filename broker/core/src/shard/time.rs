@@ -48,6 +48,16 @@ impl<E: Env> Shards<E> {
         self.agreed_ms(GroupId::META).ok().flatten().map_or(own, |agreed| clock::corrected(own, agreed))
     }
 
+    /// The latest that the time of day may be. A node that is not certain of the time follows the slower clock, although
+    /// the faster one may be right.
+    pub(crate) fn latest_time_ms(&self) -> u64 {
+        let time_ms = self.time_ms();
+        if self.certain_ms(GroupId::META).is_some() {
+            return time_ms;
+        }
+        self.clocks_ms(GroupId::META, Peers::clock_of).unwrap_or_default().into_iter().flatten().fold(time_ms, u64::max)
+    }
+
     /// Time since the machine was started, by which durations on this node are measured.
     pub fn since_boot(&self) -> Duration {
         self.inner.env.clock().since_boot()

@@ -1,11 +1,13 @@
-//! Authentication of callers. A token's signatures are verified once; its user and device are checked against the
-//! replicated state at each operation.
+//! Authentication of callers. A token's signatures are verified once; its period, its user and device, and the key that
+//! has countersigned it are checked against the replicated state at each call.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use prost::Message;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
+use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceBundle, Signed, Token, TokenClaims, UserRole, UserStatus, WhoAmIResponse};
 use unibus_raft_store::env::Env;
@@ -16,6 +18,9 @@ use crate::service::{Failure, Outcome, Service};
 const TOKENS_MAX: usize = 10_000;
 /// Largest encoded token in bytes; real ones have about 350.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
+/// Allowance for the time of the node that issued a token, in milliseconds. Nodes that hear a majority differ by at most
+/// two seconds, whatever their clocks show. Beyond the allowance, a client signs in again at the node that refuses it.
+const ISSUER_AHEAD_MS_MAX: u64 = 30_000;
 
 /// The authenticated caller of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,8 +75,10 @@ struct SignedIn {
     user: Handle,
     device: DeviceId,
     device_expires_ms: u64,
-    issued_ms: u64,
     expires_ms: u64,
+    /// The node that countersigned it, and the key that it used.
+    issuer: NodeId,
+    issuer_key: Bytes,
 }
 
 /// Tokens whose two signatures were verified, by hash. The oldest is evicted first.
@@ -100,7 +107,7 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let hash = sha256(token);
         let known = self.tokens().verified.get(&hash).cloned();
-        let signed_in = match known {
+        let signed_in = match known.filter(|known| self.sign_key_of(known.issuer).as_ref() == Some(&known.issuer_key)) {
             Some(signed_in) => signed_in,
             None => {
                 let verified = Arc::new(self.verify_token(token).await?);
@@ -109,9 +116,7 @@ impl<E: Env> Service<E> {
             }
         };
         let now_ms = self.now_ms();
-        if now_ms >= signed_in.expires_ms {
-            return Err(expired("token", signed_in.expires_ms, now_ms));
-        }
+        self.check_period(signed_in.expires_ms, now_ms)?;
         if signed_in.device_expires_ms != 0 && now_ms >= signed_in.device_expires_ms {
             return Err(expired("device", signed_in.device_expires_ms, now_ms));
         }
@@ -124,10 +129,7 @@ impl<E: Env> Service<E> {
     pub async fn reauthenticate(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
         let Caller::User { handle, device, expires_ms, .. } = caller else { return Ok(()) };
-        let now_ms = self.now_ms();
-        if now_ms >= *expires_ms {
-            return Err(expired("token", *expires_ms, now_ms));
-        }
+        self.check_period(*expires_ms, self.now_ms())?;
         self.standing(handle, *device).await.map(drop)
     }
 
@@ -231,27 +233,47 @@ impl<E: Env> Service<E> {
             signed.decode_unverified().map_err(|error| Failure::unauthenticated(format!("token: {error}")))?;
         let (user, device) = named(&claims)?;
         let bundle: DeviceBundle = self.bundle(&user, device)?.decode_unverified()?;
-        let node = self.shards().meta().view(|machine| machine.node(NodeId(claims.node_id)));
-        let node = node.ok_or_else(|| {
+        let issuer = NodeId(claims.node_id);
+        let issuer_key = self.sign_key_of(issuer).ok_or_else(|| {
             Failure::unauthenticated(format!("token: node {} is unknown; sign in again", claims.node_id))
         })?;
         let cluster = self.inner.parts.identity.cluster;
         signed
-            .verify::<TokenClaims>(cluster, &[&bundle.ed25519_key, &node.sign_key])
+            .verify::<TokenClaims>(cluster, &[&bundle.ed25519_key, &issuer_key])
             .map_err(|error| Failure::unauthenticated(format!("token of user {user}: {error}; sign in again")))?;
-        let TokenClaims { issued_ms, expires_ms, .. } = claims;
-        Ok(SignedIn { user, device, device_expires_ms: bundle.expires_ms, issued_ms, expires_ms }).and_then(plausible)
+        // The bound holds even if a node has countersigned a longer lifetime.
+        super::sign_in::check_lifetime(claims.issued_ms, claims.expires_ms)?;
+        let expires_ms = claims.expires_ms;
+        Ok(SignedIn { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
+    }
+
+    /// Checks that a token has not expired, and that it ends within the longest lifetime. Devices sign the period that a
+    /// node names, so a token from a node whose time was ahead would otherwise work until that time has come.
+    fn check_period(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
+        if now_ms >= expires_ms {
+            return Err(expired("token", expires_ms, now_ms));
+        }
+        let lifetime_ms = TOKEN_LIFETIME_MAX.as_millis() as u64;
+        let starts_ms = expires_ms.saturating_sub(lifetime_ms + ISSUER_AHEAD_MS_MAX);
+        // Only a token that seems early costs a look at the other nodes' clocks.
+        if starts_ms > now_ms && starts_ms > self.shards().latest_time_ms() {
+            let left_ms = expires_ms - now_ms;
+            return Err(Failure::unauthenticated(format!(
+                "token is not valid yet: it ends in {left_ms} ms by this node's clock, expected at most {lifetime_ms} ms; \
+                 sign in again"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The key with which a node countersigns tokens; `None` if the node is unknown or removed.
+    fn sign_key_of(&self, node: NodeId) -> Option<Bytes> {
+        self.shards().meta().view(|machine| machine.node(node)).map(|node| node.sign_key)
     }
 
     fn tokens(&self) -> parking_lot::MutexGuard<'_, Tokens> {
         self.inner.tokens.lock()
     }
-}
-
-/// Rejects a lifetime beyond the bound, even if a node countersigned it.
-fn plausible(signed_in: SignedIn) -> Outcome<SignedIn> {
-    super::sign_in::check_lifetime(signed_in.issued_ms, signed_in.expires_ms)?;
-    Ok(signed_in)
 }
 
 /// The user and device named in the claims.
