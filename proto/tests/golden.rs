@@ -195,6 +195,11 @@ fn fields_of_level_7() {
 }
 
 #[test]
+fn fields_of_level_14() {
+    check("unacked-run-ack-wait", &row::UnackedRun { ack_wait_ms: 30_000, ..Default::default() });
+}
+
+#[test]
 fn rows_of_level_9() {
     let id = Some(Box::new(v1::MessageId {
         text: "order-17".into(),

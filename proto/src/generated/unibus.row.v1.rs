@@ -973,6 +973,9 @@ pub struct UnackedRun {
     /// True if their latest delivery is not known to have arrived, and does not count if its time runs out.
     #[prost(bool, tag = "9")]
     pub unconfirmed: bool,
+    /// The ack wait of their latest delivery, if the consumer's was lowered since; else 0. Known from level 14 on.
+    #[prost(uint64, tag = "10")]
+    pub ack_wait_ms: u64,
 }
 /// The size of some state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::ready;
 use parking_lot::Mutex;
-use unibus_client::{ConsumerUpdate, Job, JobError, Start};
+use unibus_client::{ConsumerUpdate, Job, JobError, JobOutcome, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
@@ -14,11 +14,17 @@ use unibus_proto::v1::{ConsumerSettings, Rate, SavedConsumer};
 use crate::coverage::api;
 use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, number_of};
 use crate::route::{ALL_ROOMS, Keeping, Place, Protection, Scope, Steering, Terms, User};
+use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
 use crate::world::{Journal, Task, World};
 
 /// The rate of consumers that have one. A burst of jobs exceeds it.
 pub const RATE: Rate = Rate { count: 4, period_ms: 1_000 };
+const ACK_WAIT_MS: u64 = 2_000;
+/// An ack wait whose first renewal comes after 3 s, so that [`ACK_WAIT_MS`] is too short for the pace of the renewals.
+const LONG_ACK_WAIT_MS: u64 = 9_000;
+/// Duration of a job that ends between a first renewal plus [`ACK_WAIT_MS`] and the second renewal.
+const LONG_JOB: Duration = Duration::from_millis(5_500);
 
 pub fn name_of(scope: Scope) -> ConsumerName {
     scope.consumer().parse().expect("a name")
@@ -30,7 +36,7 @@ pub fn all_rooms() -> SubjectFilter {
 
 fn settings_of(terms: Terms) -> ConsumerSettings {
     let retry_ms = if terms.slow_retry { 3_600_000 } else { 100 };
-    ConsumerSettings { ack_wait_ms: 2_000, deliveries_max: 3, unacked_max: 6, retry_ms }
+    ConsumerSettings { ack_wait_ms: ACK_WAIT_MS, deliveries_max: 3, unacked_max: 6, retry_ms }
 }
 
 /// Works on a job, which fails as often as its header says.
@@ -206,6 +212,10 @@ impl World {
 
     pub async fn pull(&mut self, user: User, place: Place, abandons: bool) -> Checked<bool> {
         let Some(consumer) = self.consumer(user, place, Scope::Room) else { return Ok(false) };
+        if self.random.below(3) == 0 {
+            self.lower_ack_wait_during_job(user, place).await?;
+        }
+
         let jobs = self.bus(user).worker(place.name(), Scope::Room.consumer()).jobs()?;
         let pull = async || {
             let fetched = jobs.fetch(3, Duration::ZERO).await?;
@@ -222,6 +232,32 @@ impl World {
         let count = self.site.insist(pull).await?;
         ensure!(Counts, count <= if consumer.is_paused { 0 } else { 3 }, "{consumer:?} has delivered {count} jobs");
         Ok(true)
+    }
+
+    /// Holds a job while the consumer's ack wait is lowered, and checks that no other worker gets it. Then returns it.
+    async fn lower_ack_wait_during_job(&self, user: User, place: Place) -> Checked {
+        let bus = self.bus(user);
+        let name = Scope::Room.consumer();
+        let set_ack_wait = async |ack_wait_ms| {
+            let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
+            self.site.insist(async || bus.change_consumer(place.subject(), name, settings, None, false).await).await
+        };
+        let jobs = bus.worker(place.name(), name).jobs()?;
+        let began = now();
+
+        set_ack_wait(LONG_ACK_WAIT_MS).await?;
+        let held = self.site.insist(async || jobs.fetch(1, Duration::ZERO).await).await?;
+        set_ack_wait(ACK_WAIT_MS).await?;
+        let Some(sequence) = held.first().map(|job| job.message.sequence) else { return Ok(()) };
+        sleep(LONG_JOB).await;
+
+        let others = self.site.insist(async || jobs.fetch(6, Duration::ZERO).await).await?;
+        let is_kept = others.iter().all(|job| job.message.sequence != sequence) || self.site.was_disturbed(began);
+        ensure!(Kept, is_kept, "job {sequence} went to a second worker after the ack wait was lowered");
+
+        // If this call fails, the jobs return after their ack wait.
+        drop(jobs.settle(held.into_iter().chain(others).collect(), JobOutcome::Release).await);
+        Ok(())
     }
 
     pub async fn steer(&mut self, user: User, place: Place, steering: Steering) -> Checked<bool> {

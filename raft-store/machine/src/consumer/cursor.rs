@@ -12,7 +12,7 @@ use super::unacked::{QUEUED_DUE_MS, Unacked, end, is_queued};
 use super::{dead, in_order, rate};
 use crate::fields::invalid;
 use crate::limits::Limits;
-use crate::meta::cluster::{JOBS_LEVEL, WORK_QUEUES_LEVEL};
+use crate::meta::cluster::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, WORK_QUEUES_LEVEL};
 use crate::mutants;
 use crate::rows::Rows;
 use crate::step::Step;
@@ -117,7 +117,7 @@ impl Cursor {
     pub(super) fn renew(&mut self) {
         for held in self.held().copied().collect::<Vec<_>>() {
             self.unacked.take(held.first_sequence, end(&held));
-            self.unacked.put(UnackedRun { due_ms: self.until_ms(), ..held });
+            self.unacked.put(UnackedRun { due_ms: self.renewed_until_ms(&held), ..held });
         }
     }
 
@@ -174,6 +174,22 @@ impl Cursor {
     /// Log time until which an entry that is handed out now belongs to the worker that gets it.
     pub(super) fn until_ms(&self) -> u64 {
         self.now + self.settings.ack_wait_ms
+    }
+
+    /// Log time until which a run that is renewed now belongs to its worker.
+    fn renewed_until_ms(&self, run: &UnackedRun) -> u64 {
+        self.now + self.settings.ack_wait_ms.max(run.ack_wait_ms)
+    }
+
+    /// Lets the entries that workers hold keep the ack wait of the `earlier` settings, if the present one is shorter.
+    /// A worker learns the ack wait from its fetch, and renews at that pace until the job ends.
+    pub(super) fn keep_ack_wait(&mut self, earlier: ConsumerSettings, group: &GroupRow) {
+        if group.feature_level < KEPT_ACK_WAITS_LEVEL || earlier.ack_wait_ms <= self.settings.ack_wait_ms {
+            return;
+        }
+        for run in self.unacked.take_if(0..u64::MAX, |run| !run.waits && !run.dead) {
+            self.unacked.put(UnackedRun { ack_wait_ms: run.ack_wait_ms.max(earlier.ack_wait_ms), ..run });
+        }
     }
 
     /// Below feature level 13: skips entries that retention has deleted, and counts them as missed, unless their time to
@@ -375,7 +391,7 @@ impl Cursor {
             Outcome::Due if self.has_shelves => self.hasten(first, end),
             Outcome::InProgress => self.change(first, end, |cursor, run| match run.dead {
                 true => run,
-                false => UnackedRun { due_ms: cursor.until_ms(), waits: false, ..run },
+                false => UnackedRun { due_ms: cursor.renewed_until_ms(&run), waits: false, ..run },
             }),
             Outcome::Release => self.change(first, end, |cursor, run| cursor.released(run, delay_ms, waits)),
             Outcome::Unspecified | Outcome::Due => return Err(invalid("settlement: its outcome is not set")),

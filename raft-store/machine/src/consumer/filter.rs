@@ -235,8 +235,9 @@ fn sweep_room<R: Rows>(
     let Some(known) = known else { return filter.into_iter().for_each(|filter| give(step, (id, room), filter)) };
 
     let change = sweep.change.clone().unwrap_or_default();
+    let earlier = known.settings.unwrap_or_default();
     let mut row = ConsumerRow {
-        settings: Some(with_unset(change.settings.unwrap_or_default(), known.settings.unwrap_or_default())),
+        settings: Some(with_unset(change.settings.unwrap_or_default(), earlier)),
         paused: change.paused.unwrap_or(known.paused) || known.is_held,
         shared_with: change.sharing.map_or_else(|| known.shared_with.clone(), |sharing| sharing.users),
         is_indexed: known.is_indexed || filter.is_some(),
@@ -244,7 +245,9 @@ fn sweep_room<R: Rows>(
     };
     rate::change(&mut row, change.rate, step.now());
     if row != known {
-        save(step, id, Cursor::in_shard(row, step), room, false);
+        let mut cursor = Cursor::in_shard(row, step);
+        cursor.keep_ack_wait(earlier, &step.group);
+        save(step, id, cursor, room, false);
     }
 }
 

@@ -222,11 +222,12 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
     }
-    row.settings = Some(settings);
+    let earlier = row.settings.replace(settings).unwrap_or_default();
     row.paused = put.paused.unwrap_or(row.paused);
     row.shared_with = put.sharing.map_or(row.shared_with, |sharing| sharing.users);
     rate::change(&mut row, put.rate, step.now());
     let mut cursor = Cursor::in_shard(row, step);
+    cursor.keep_ack_wait(earlier, &step.group);
     if moved_from.is_some() {
         if cursor.has_shelves {
             dead::put_aside(step.rows, &id, &mut cursor);

@@ -24,8 +24,11 @@ use crate::step::{CommandReply, Step, done};
 /// and a size limit that does not count a message's seal. 9: message ids, consumers over filters, shared
 /// consumers, and dead letters in rows of their own. 10: guests in encrypted rooms. 11: the cluster's policy,
 /// invitations, and signed rooms. 12: keys, locks and schedules. 13: work queues keep skipped jobs, ids for batches
-/// and schedules, and checks of replies and of the rosters of letters.
-pub const FEATURE_LEVEL: u32 = 13;
+/// and schedules, and checks of replies and of the rosters of letters. 14: a delivery keeps its ack wait when the
+/// consumer's is lowered.
+pub const FEATURE_LEVEL: u32 = 14;
+/// The feature level from which a delivery keeps its ack wait when the consumer's is lowered.
+pub(crate) const KEPT_ACK_WAITS_LEVEL: u32 = 14;
 /// The feature level from which no job holds up the others, consumers have rates, and a work queue keeps the jobs that a
 /// consumer skips without the right to purge.
 pub const JOBS_LEVEL: u32 = 13;

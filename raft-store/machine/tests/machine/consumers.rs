@@ -131,6 +131,73 @@ fn a_message_belongs_to_one_until_it_is_acknowledged_or_his_time_is_up() {
     assert_eq!((done.unacked, done.acked_to, done.next_sequence), (0, 6, 6));
 }
 
+/// Gives a shard a consumer with the default settings, whose worker holds the first of two messages.
+fn with_running_job(mut log: Log) -> Log {
+    let alice = Person::new("alice");
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["a", "b"]));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 1, fetch_id: 7, ..Default::default() };
+    assert_eq!(handed_out(&mut log, Command::ConsumerFetch(fetch)), [(1, 1)]);
+    log
+}
+
+fn set_ack_wait(log: &mut Log, ack_wait_ms: u64) {
+    log.apply(change(ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() }, 0, false));
+}
+
+#[test]
+fn a_lower_ack_wait_applies_from_the_next_delivery_of_each_message() {
+    let mut log = with_running_job(Log::newest_shard());
+    set_ack_wait(&mut log, 10_000);
+    set_ack_wait(&mut log, 5_000);
+
+    assert_eq!(fetch(&mut log, 9), [(2, 1)]);
+    settle_waiting(&mut log, 1, 2, Outcome::InProgress);
+    assert_eq!(ready_ms(&log), log.at_ms + 5_000, "the second message was delivered after the change");
+    settle_waiting(&mut log, 2, 1, Outcome::Ack);
+    for _ in 0..2 {
+        log.at_ms += WAIT_MS / 3;
+        assert_eq!(fetch(&mut log, 9), []);
+        settle_waiting(&mut log, 1, 1, Outcome::InProgress);
+        assert_eq!(ready_ms(&log), log.at_ms + WAIT_MS);
+    }
+
+    log.at_ms += WAIT_MS;
+    assert_eq!(fetch(&mut log, 9), [(1, 2)]);
+    settle_waiting(&mut log, 1, 1, Outcome::InProgress);
+    assert_eq!(ready_ms(&log), log.at_ms + 5_000);
+}
+
+#[test]
+fn a_fetch_that_is_still_downloading_keeps_its_ack_wait() {
+    let mut log = with_running_job(Log::newest_shard());
+    assert_eq!(fetch(&mut log, 9), [(2, 1)]);
+    settle_waiting(&mut log, 2, 1, Outcome::Ack);
+    set_ack_wait(&mut log, 5_000);
+
+    log.at_ms += WAIT_MS / 3;
+    log.apply(Command::ConsumerAck(ConsumerAck {
+        consumer: which("alice", "work"),
+        fetch_id: 7,
+        ..Default::default()
+    }));
+    assert_eq!(ready_ms(&log), log.at_ms + WAIT_MS);
+}
+
+#[test]
+fn a_renewal_grants_the_present_ack_wait_if_it_is_higher_or_a_replica_may_be_older() {
+    for (log, ack_wait_ms) in [(Log::newest_shard(), 2 * WAIT_MS), (Log::shard_at(13), 5_000)] {
+        let mut log = with_running_job(log);
+        assert_eq!(fetch(&mut log, 9), [(2, 1)]);
+        set_ack_wait(&mut log, 10_000);
+        set_ack_wait(&mut log, ack_wait_ms);
+
+        settle_waiting(&mut log, 1, 2, Outcome::InProgress);
+        assert_eq!(ready_ms(&log), log.at_ms + ack_wait_ms);
+    }
+}
+
 #[test]
 fn what_is_given_back_waits_longer_each_time_and_is_dead_in_the_end() {
     let alice = Person::new("alice");

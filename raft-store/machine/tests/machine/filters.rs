@@ -7,7 +7,7 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{Consumer, ConsumerChange, ConsumerSettings, RoomRole, RosterOp};
 
 use crate::common::{Log, Person, room_id};
-use crate::consumers::{ROOM, WAIT_MS, consumer, fetch, put, settle_waiting, which};
+use crate::consumers::{ROOM, WAIT_MS, consumer, fetch, put, ready_ms, settle_waiting, which};
 
 fn change(kind: Kind, filter: &str, change: ConsumerChange) -> Command {
     Command::FilterChange(FilterChange {
@@ -153,4 +153,22 @@ fn a_room_keeps_its_consumer_while_another_filter_selects_it() {
     assert_eq!(fetch(&mut log, 9), [(1, 1)]);
     log.apply(change(Kind::Remove, "jobs.>", ConsumerChange::default()));
     assert_eq!(in_room(&log, ROOM), None);
+}
+
+#[test]
+fn a_running_job_keeps_its_ack_wait_when_that_of_its_filter_is_lowered() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    put_filter(&mut log);
+    log.apply(alice.create(ROOM));
+    log.publish(alice.group(ROOM, "p", 1, &["a"]));
+    assert_eq!(fetch(&mut log, 9), [(1, 1)]);
+
+    let settings = Some(ConsumerSettings { ack_wait_ms: 5_000, ..ConsumerSettings::default() });
+    log.apply(change(Kind::Change, "jobs.>", ConsumerChange { settings, ..ConsumerChange::default() }));
+    log.pass(WAIT_MS / 3);
+    assert_eq!(consumer(&log).settings.unwrap().ack_wait_ms, 5_000);
+
+    settle_waiting(&mut log, 1, 1, Outcome::InProgress);
+    assert_eq!(ready_ms(&log), log.at_ms + WAIT_MS);
 }
