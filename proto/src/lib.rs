@@ -32,6 +32,9 @@ pub mod input;
 pub mod limits;
 pub mod message_signature;
 #[cfg(feature = "files")]
+#[doc(hidden)]
+pub mod open_files;
+#[cfg(feature = "files")]
 mod os;
 mod policy;
 pub mod position;

@@ -37,7 +37,7 @@ pub struct Guard {
     form_token: String,
     /// The secret of the one link that is unused.
     link: Mutex<String>,
-    out: Output,
+    pub out: Output,
 }
 
 impl Guard {

@@ -23,6 +23,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::{StatusCode, header};
 use axum::{Router, middleware};
 use tokio::net::TcpListener;
 
@@ -89,14 +90,21 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
 }
 
 impl Site for Console {
-    const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\n\
-                        content-type: text/plain\r\n\r\nAll connections of the console are taken. Close some tabs.\n";
-
     fn stop(&self) -> &Stop {
         &self.stop
     }
 
     fn connections_max(&self) -> usize {
         CONNECTIONS_MAX
+    }
+
+    fn router_when_full(self: Arc<Self>) -> Router {
+        let text = "All connections of the console are taken. Close some tabs.\n";
+        let refusal = move || async move { (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text) };
+        Router::new().fallback(refusal)
+    }
+
+    fn warn(&self, text: &str) {
+        self.guard.out.talk(text);
     }
 }

@@ -41,7 +41,7 @@ pub struct Config {
     /// Time limit of a request that the cluster cannot serve.
     #[serde(default = "patience", deserialize_with = "duration")]
     pub patience: Duration,
-    /// Connections at a time; more are refused at once.
+    /// Maximum number of open connections. Further ones get 503, except at `/livez`.
     #[serde(default = "connections_max")]
     pub connections_max: usize,
     /// Origins of the web pages that may call the gate.

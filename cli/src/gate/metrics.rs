@@ -62,7 +62,7 @@ impl Metrics {
     }
 
     /// Counts an answer.
-    pub fn count_request(&self, status: StatusCode) {
+    fn count_request(&self, status: StatusCode) {
         self.requests.get_or_create(&[("status", status.as_u16())]).inc();
     }
 

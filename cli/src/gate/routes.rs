@@ -26,7 +26,7 @@ const OPENAPI: &str = include_str!("openapi.json");
 /// The paths and their handlers.
 fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
     [
-        ("/livez", get(|| async { "ok\n" })),
+        ("/livez", get(alive)),
         ("/readyz", get(metrics::ready)),
         ("/healthz", get(metrics::ready)),
         ("/metrics", get(metrics::metrics)),
@@ -65,6 +65,24 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .layer(from_fn_with_state(gate.clone(), browser::cors))
         .layer(from_fn_with_state(gate.clone(), metrics::counted))
         .with_state(gate)
+}
+
+/// Serves connections above the limit. A busy gate must pass its liveness probe, or it is restarted.
+pub fn router_when_full(gate: Arc<Gate>) -> Router {
+    Router::new()
+        .route("/livez", get(alive))
+        .fallback(overloaded)
+        .layer(from_fn_with_state(gate.clone(), metrics::counted))
+        .with_state(gate)
+}
+
+async fn alive() -> &'static str {
+    "ok\n"
+}
+
+async fn overloaded() -> Problem {
+    let message = "all connections of the gate are taken (connections_max)";
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
 }
 
 /// Answers a request as part of the trace that it names.

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
+use axum::Router;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
 use tokio_rustls::TlsAcceptor;
 
-use super::Gate;
 use super::config::Tls;
+use super::{Gate, routes};
 use crate::base::exit::{Failure, Result};
 use crate::base::stop::Stop;
 use crate::http::{Event, Site};
@@ -29,10 +29,6 @@ pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
 }
 
 impl Site for Gate {
-    const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-type: application/json\r\n\r\n\
-{\"schema\":\"unibus.gate.v1.error\",\"code\":\"OVERLOADED\",\"message\":\"all connections of the gate are taken (connections_max)\",\
-\"retry\":\"safe\",\"happened\":\"no\",\"remedy\":null}\n";
-
     fn stop(&self) -> &Stop {
         &self.stop
     }
@@ -41,13 +37,20 @@ impl Site for Gate {
         self.config().connections_max
     }
 
+    fn router_when_full(self: Arc<Self>) -> Router {
+        routes::router_when_full(self)
+    }
+
+    fn warn(&self, text: &str) {
+        self.log(text);
+    }
+
     fn tls(&self) -> Option<TlsAcceptor> {
         self.tls.read().clone()
     }
 
     fn count(&self, event: Event) {
         match event {
-            Event::Refused => self.metrics.count_request(StatusCode::SERVICE_UNAVAILABLE),
             Event::Opened => _ = self.metrics.connections.inc(),
             Event::Closed => _ = self.metrics.connections.dec(),
         }

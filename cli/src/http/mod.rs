@@ -2,6 +2,7 @@
 
 pub mod attachment;
 
+use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -12,12 +13,13 @@ use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
+use unibus_proto::open_files;
 
 use crate::base::stop::Stop;
 
@@ -31,17 +33,28 @@ const GOODBYE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Buffer for a request's head, and for unwritten output.
 const BUFFER_BYTES: usize = 64 << 10;
+/// Maximum number of connections above the site's limit, each of which gets one answer.
+const SURPLUS_MAX: usize = 64;
+/// Time for which such a connection keeps its place while others wait. It covers a TLS handshake and a request, and is
+/// below the 1 s for which Kubernetes waits for a probe.
+const SURPLUS_PATIENCE: Duration = Duration::from_millis(500);
+/// Descriptors that the site's connections leave free: for the surplus, the configuration, the key store, and
+/// connections to nodes and to the receivers of webhooks.
+const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// The server behind the connections.
 pub trait Site: Send + Sync + 'static {
-    /// The whole response to a connection above the limit.
-    const FULL: &str;
-
     /// The request to end.
     fn stop(&self) -> &Stop;
 
-    /// Maximum number of open connections.
+    /// Maximum number of open connections, if the limit of open files allows that many.
     fn connections_max(&self) -> usize;
+
+    /// The routes for connections above the limit. They must answer at once.
+    fn router_when_full(self: Arc<Self>) -> Router;
+
+    /// Tells the operator about a problem.
+    fn warn(&self, text: &str);
 
     /// The current certificate; `None` without TLS.
     fn tls(&self) -> Option<TlsAcceptor> {
@@ -52,67 +65,104 @@ pub trait Site: Send + Sync + 'static {
     fn count(&self, _event: Event) {}
 }
 
-/// An event in the life of a connection.
+/// An event in the life of a connection within the limit.
 pub enum Event {
-    /// It was above the limit.
-    Refused,
     /// It was accepted.
     Opened,
     /// It has ended.
     Closed,
 }
 
+/// The number of requests that a connection may make.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Requests {
+    One,
+    Unlimited,
+}
+
 /// Serves connections until the site should end.
 pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener) {
+    let free = Arc::new(Semaphore::new(fit_connections(&*site)));
+    let router_when_full = site.clone().router_when_full();
     let mut served = JoinSet::new();
-    let free = Arc::new(Semaphore::new(site.connections_max()));
+    let mut surplus = VecDeque::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = site.stop().wanted() => break,
         };
         while served.try_join_next().is_some() {}
-        let Ok((mut stream, _)) = accepted else {
+        let Ok((stream, _)) = accepted else {
             sleep(PAUSE).await;
             continue;
         };
-        let Ok(place) = free.clone().try_acquire_owned() else {
-            site.count(Event::Refused);
-            // It fits into the empty buffer of the socket.
-            drop(timeout(PAUSE, stream.write_all(S::FULL.as_bytes())).await);
-            continue;
-        };
-        let tls = site.tls();
+
         let site = site.clone();
-        let router = router.clone();
-        served.spawn(async move {
-            site.count(Event::Opened);
-            connection(site.stop(), router, stream, tls).await;
-            site.count(Event::Closed);
-            drop(place);
-        });
+        if let Ok(place) = free.clone().try_acquire_owned() {
+            let router = router.clone();
+            served.spawn(async move {
+                site.count(Event::Opened);
+                connection(&*site, router, stream, Requests::Unlimited).await;
+                site.count(Event::Closed);
+                drop(place);
+            });
+        } else {
+            make_room(&mut surplus).await;
+            let router = router_when_full.clone();
+            let task = tokio::spawn(async move { connection(&*site, router, stream, Requests::One).await });
+            surplus.push_back((Instant::now(), task));
+        }
     }
     drop(listener);
     drop(timeout(GOODBYE, async { while served.join_next().await.is_some() {} }).await);
 }
 
-async fn connection(stop: &Stop, router: Router, stream: TcpStream, tls: Option<TlsAcceptor>) {
+/// Raises the limit of open files, and returns the number of the site's connections that fit into it.
+fn fit_connections(site: &impl Site) -> usize {
+    // A failure matters only if the limit is too low, which the warning below reports.
+    open_files::raise_limit().ok();
+    let wanted = site.connections_max();
+    let allowed = open_files::connections_max(wanted, RESERVED_DESCRIPTORS);
+    if allowed < wanted {
+        site.warn(&format!(
+            "the limit of {} open files allows only {allowed} of {wanted} connections; raise the hard limit to {} \
+             (`ulimit -Hn`, or LimitNOFILE under systemd), and start again",
+            open_files::limit(),
+            (wanted as u64).saturating_add(RESERVED_DESCRIPTORS)
+        ));
+    }
+    allowed
+}
+
+/// Waits for a place among the surplus connections. Closes the oldest if need be, so that idle ones keep no probe out.
+async fn make_room(surplus: &mut VecDeque<(Instant, JoinHandle<()>)>) {
+    surplus.retain(|(_, task)| !task.is_finished());
+    if surplus.len() == SURPLUS_MAX
+        && let Some((accepted_at, mut oldest)) = surplus.pop_front()
+    {
+        drop(timeout_at(accepted_at + SURPLUS_PATIENCE, &mut oldest).await);
+        oldest.abort();
+    }
+}
+
+async fn connection(site: &impl Site, router: Router, stream: TcpStream, requests: Requests) {
     // Events are small, and a reader waits for each.
     stream.set_nodelay(true).ok();
     let stream = Patient { stream, stalled: None };
-    match tls {
-        None => answer(stop, router, stream).await,
+    match site.tls() {
+        None => answer(site.stop(), router, stream, requests).await,
         Some(tls) => {
             if let Ok(Ok(stream)) = timeout(HEAD_PATIENCE, tls.accept(stream)).await {
-                answer(stop, router, stream).await;
+                answer(site.stop(), router, stream, requests).await;
             }
         }
     }
 }
 
-async fn answer(stop: &Stop, router: Router, stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn answer(stop: &Stop, router: Router, stream: impl AsyncRead + AsyncWrite + Unpin, requests: Requests) {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(BUFFER_BYTES);
+    builder.keep_alive(requests == Requests::Unlimited);
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
     tokio::select! {
         // A client that disconnects early does not affect the others.

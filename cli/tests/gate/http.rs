@@ -23,10 +23,15 @@ pub struct Gate {
 impl Gate {
     /// Starts a gate; `more` is added to its file.
     pub fn start(node: &Node, more: &str) -> Self {
+        Self::start_after(node, ":", more)
+    }
+
+    /// Like [`start`](Self::start), in a shell that has run `prelude`.
+    pub fn start_after(node: &Node, prelude: &str, more: &str) -> Self {
         fs::write(node.path().join("gate.toml"), format!("listen = \"127.0.0.1:0\"\n{more}\n")).unwrap();
         let token = node.ok("gate token all --publish '>' --subscribe '>'").trim().to_owned();
         let log = Arc::default();
-        let (process, address) = launch(node, &log);
+        let (process, address) = launch(node, prelude, &log);
         Self { process, address, token, log }
     }
 
@@ -52,7 +57,7 @@ impl Gate {
     }
 
     pub fn restart(&mut self, node: &Node) {
-        (self.process, self.address) = launch(node, &self.log);
+        (self.process, self.address) = launch(node, ":", &self.log);
     }
 
     /// Sets or lifts the limit on the size of the gate's files. With 0, every write fails, as on a full disk.
@@ -99,10 +104,10 @@ impl Gate {
     }
 }
 
-fn launch(node: &Node, log: &Arc<Mutex<String>>) -> (Child, String) {
+fn launch(node: &Node, prelude: &str, log: &Arc<Mutex<String>>) -> (Child, String) {
     // With this signal ignored, a write beyond `Gate::limit_files` fails instead of killing the process.
-    let script = "trap '' XFSZ; exec unibusctl gate --config gate.toml";
-    let mut process = node.command("bash").args(["-c", script]).spawn().unwrap();
+    let script = format!("{prelude}; trap '' XFSZ; exec unibusctl gate --config gate.toml");
+    let mut process = node.command("bash").args(["-c", &script]).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let errors = errors_of(&mut process);

@@ -1,6 +1,8 @@
 //! Tests of a running gate's files, of its readiness, and of requests from browsers.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 
 use crate::gate::hooks::{SECRET, hook, secret};
 use crate::gate::http::{Gate, request};
@@ -52,6 +54,68 @@ fn a_gate_without_its_cluster_is_alive_but_not_ready() {
 
     until("it is not ready", || (status("/readyz") == 503).then_some(()));
     assert_eq!(["/healthz", "/livez", "/metrics"].map(status), [503, 200, 200]);
+}
+
+/// Opens event streams, and returns them with the number of those that were accepted. The others must get 503.
+fn follow(gate: &Gate, count: usize) -> (Vec<BufReader<TcpStream>>, usize) {
+    let mut streams = Vec::new();
+    let mut accepted = 0;
+    for _ in 0..count {
+        let mut stream = gate.events("/rooms/ops.log", "");
+        let mut status = String::new();
+        stream.read_line(&mut status).unwrap();
+        assert!(status.starts_with("HTTP/1.1 200") || status.starts_with("HTTP/1.1 503"), "{status}");
+        accepted += usize::from(status.starts_with("HTTP/1.1 200"));
+        streams.push(stream);
+    }
+    (streams, accepted)
+}
+
+#[test]
+fn a_low_soft_limit_of_open_files_costs_no_connections() {
+    let node = Node::start();
+    node.ok("room create ops.log");
+    let gate = Gate::start_after(&node, "ulimit -Sn 64", "");
+
+    let (_streams, accepted) = follow(&gate, 80);
+
+    assert_eq!(accepted, 80);
+    assert_eq!(gate.post("/rooms/ops.log", "x").status, 200);
+}
+
+#[test]
+fn under_a_low_hard_limit_of_open_files_the_surplus_is_refused_and_the_others_go_on() {
+    let node = Node::start();
+    node.ok("room create ops.log");
+    let gate = Gate::start_after(&node, "ulimit -n 200", "");
+    gate.logs("the limit of 200 open files allows only 50 of 2000 connections; raise the hard limit to 2256");
+
+    let (mut streams, accepted) = follow(&gate, 220);
+
+    assert_eq!(accepted, 50);
+    node.ok("gate token late --subscribe '>'");
+    gate.logs("was reloaded: 2 tokens");
+    node.ok("pub ops.log hello");
+    assert!((&mut streams[0]).lines().any(|line| line.unwrap().contains("hello")));
+}
+
+#[test]
+fn a_full_gate_is_alive_but_not_ready_even_if_further_callers_stay_silent() {
+    let node = Node::start();
+    node.ok("room create ops.log");
+    let gate = Gate::start(&node, "connections_max = 2");
+    let (streams, accepted) = follow(&gate, 2);
+    assert_eq!(accepted, 2);
+
+    let _silent: Vec<_> = (0..100).map(|_| TcpStream::connect(&gate.address).unwrap()).collect();
+
+    assert_eq!(gate.get("/livez").status, 200);
+    let refused = gate.get("/readyz");
+    assert_eq!(refused.code(503), "OVERLOADED");
+    assert!(refused.head.contains("retry-after: 1"), "{refused:?}");
+
+    drop(streams);
+    until("it is ready", || (gate.get("/readyz").status == 200).then_some(()));
 }
 
 #[test]
