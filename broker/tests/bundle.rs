@@ -64,6 +64,10 @@ impl Site {
         fs::read_to_string(self.at(name)).unwrap()
     }
 
+    fn copy(&self, from: &str, to: &str) {
+        assert!(Command::new("cp").arg("-Rp").args([self.at(from), self.at(to)]).status().unwrap().success());
+    }
+
     fn command(&self, line: &str) -> Command {
         let mut command = program(self.dir.path());
         command.current_dir(&self.dir).env("UNIBUS_NODE_BUNDLE", "nodes.bundle").args(line.split_whitespace());
@@ -241,7 +245,7 @@ fn nodes_form_only_with_permission_and_heal_after_their_authorities_were_replace
         }
     }
     site.stop(&["n1"]);
-    assert!(Command::new("cp").arg("-Rp").args([site.at("n1"), site.at("old")]).status().unwrap().success());
+    site.copy("n1", "old");
     site.start(&["n1"], "");
     site.lose_disks(&["n3"]);
     site.wait_until_ready();
@@ -260,6 +264,52 @@ fn nodes_form_only_with_permission_and_heal_after_their_authorities_were_replace
     let recovered = site.command("recover --name n1 --others-are-lost").env("UNIBUS_NODE_DATA_DIR", "old").output();
     let why = failure(&recovered.unwrap());
     assert!(why.contains("n3 (") && why.contains("is not lost"), "{why}");
+}
+
+#[test]
+fn probes_pass_whatever_happens_to_the_secrets_of_a_running_node() {
+    let mut site = Site::plan();
+    let token = site.at("metrics.token");
+    let replace = |path: &PathBuf, content: &str| {
+        let next = path.with_extension("next");
+        fs::write(&next, content).unwrap();
+        fs::set_permissions(&next, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::rename(next, path).unwrap();
+    };
+    let (first, second) = ("1".repeat(64), "2".repeat(64));
+    replace(&token, &first);
+    let config = site.read("plan/n1/node.toml");
+    fs::write(site.at("plan/n1/node.toml"), format!("{config}\n[admin]\ntoken_file = {token:?}\n")).unwrap();
+    site.ok("plan --bundle nodes.bundle");
+    site.form();
+    // As in the chart.
+    let probe = |what: &str| {
+        let mut command = site.command(&format!("probe {what} --name n1"));
+        command.env("UNIBUS_NODE_DATA_DIR", site.at("n1"));
+        command
+    };
+    let passes = |what: &str| probe(what).output().unwrap().status.success();
+    let is_healthy = || passes("livez") && until("it is ready", || passes("readyz").then_some(true));
+    let accepts = |shown: &str| {
+        replace(&site.at("shown.token"), shown);
+        probe("metrics").env("UNIBUS_NODE_ADMIN_TOKEN_FILE", site.at("shown.token")).output().unwrap().status.success()
+    };
+    assert!(accepts(&first) && !accepts(&second));
+
+    replace(&token, &second);
+    assert!(is_healthy());
+    until("the new token counts", || accepts(&second).then_some(()));
+    assert!(!accepts(&first));
+
+    replace(&token, "");
+    until("it reports the token", || site.read("n1.log").contains("new credentials cannot be used").then_some(()));
+    assert!(is_healthy() && accepts(&second) && !accepts(""));
+
+    replace(&site.at("nodes.bundle"), &site.read("nodes.bundle")[..2_000]);
+    assert!(is_healthy());
+
+    signal(site.running["n1"].id(), Signal::KILL);
+    until("a dead node fails", || (!passes("livez")).then_some(()));
 }
 
 #[test]

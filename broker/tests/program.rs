@@ -376,7 +376,8 @@ fn a_node_that_runs_is_asked_with_what_its_admin_port_wants_to_see() {
     let mut node = program(root.path());
     node.args(["run", "--exit-with-stdin", "--config"]).arg(&config).stdin(Stdio::piped());
     let mut node = node.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
-    until("it wants another certificate", || ask("livez").1.contains("curl --cert").then_some(()));
+    until("it wants another certificate", || ask("metrics").1.contains("curl --cert").then_some(()));
+    until("the socket needs none", || ask("livez").0.then_some(()));
     drop(node.stdin.take());
     node.wait().expect("ended");
 }

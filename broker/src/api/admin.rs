@@ -1,4 +1,5 @@
-//! The admin port: `/livez`, `/readyz`, `/metrics` over HTTP; on loopback, or as `remote.rs` has it.
+//! The admin port: `/livez`, `/readyz`, `/metrics` over HTTP; on loopback, or as `remote.rs` has it. The local
+//! socket serves the same pages, for `unibus-node probe`.
 //!
 //! Liveness depends on nothing: it answers from the first second, while the node still waits for others. Readiness
 //! gives the reasons when it fails. `/healthz` is another name for `/readyz`.
@@ -17,10 +18,12 @@ use axum::routing::get;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use unibus_proto::v1::ListAttentionResponse;
 
 use super::metrics::{self, Sample};
 use super::remote;
+pub(crate) use super::remote::Guard;
 use crate::env::listen;
 use crate::setup::config::AdminAccess;
 use crate::setup::tls::ClientTls;
@@ -76,13 +79,27 @@ pub async fn serve(
     access: Option<(AdminAccess, ClientTls)>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let router = Router::new()
+    serve_guarded(listener, probed, access.map(|(access, tls)| (watch::channel(access).1, tls)), stop).await
+}
+
+/// Like [`serve`], with credentials that may change.
+pub(crate) async fn serve_guarded(
+    listener: TcpListener,
+    probed: Probed,
+    guard: Option<Guard>,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    remote::serve(listener, pages(probed), guard, stop).await
+}
+
+/// The pages, without any check of the caller.
+pub(crate) fn pages(probed: Probed) -> Router {
+    Router::new()
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/healthz", get(readyz))
         .route("/metrics", get(show_metrics))
-        .with_state(probed);
-    remote::serve(listener, router, access, stop).await
+        .with_state(probed)
 }
 
 async fn readyz(State(probed): State<Probed>, headers: HeaderMap) -> Response {

@@ -1,5 +1,5 @@
 //! The local socket: the whole API, for users who can already do everything on this host: the node's user and root.
-//! It adds the first admin, as there is nobody yet to ask, and serves emergencies later.
+//! It adds the first admin, as there is nobody yet to ask, and serves emergencies and health probes later.
 #![allow(clippy::disallowed_methods)] // Production only: sockets and tokio's tasks.
 
 use std::fs;

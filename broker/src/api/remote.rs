@@ -18,6 +18,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
@@ -35,15 +36,18 @@ const PATIENCE_WHEN_FULL: Duration = Duration::from_millis(500);
 /// Pause after a failed accept, such as one for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves the port until `stop` resolves. New connections get the certificate that the client port has then.
+/// The credentials that callers must show at the moment, and the certificate of the client port.
+pub(crate) type Guard = (watch::Receiver<AdminAccess>, ClientTls);
+
+/// Serves the port until `stop` resolves. New connections get the certificate and the credentials that hold then.
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
-    access: Option<(AdminAccess, ClientTls)>,
+    access: Option<Guard>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let router = match access.as_ref().and_then(|(access, _)| access.token) {
-        Some(token) => router.layer(from_fn_with_state(token, check_token)),
+    let router = match &access {
+        Some((access, _)) => router.layer(from_fn_with_state(access.clone(), check_token)),
         None => router,
     };
     let mut open = VecDeque::new();
@@ -65,9 +69,9 @@ pub(super) async fn serve(
                 }
             },
         };
-        let config = access
-            .as_ref()
-            .map(|(access, certificate)| tls::admin_server(&certificate.current(), access.authorities.as_deref()));
+        let config = access.as_ref().map(|(access, certificate)| {
+            tls::admin_server(&certificate.current(), access.borrow().authorities.as_deref())
+        });
         let tls = config.transpose().map_err(io::Error::other)?.map(|config| TlsAcceptor::from(Arc::new(config)));
         let answered = answer(tls, tcp, router.clone());
         let task = tokio::spawn(async move {
@@ -101,10 +105,11 @@ async fn answer(tls: Option<TlsAcceptor>, tcp: TcpStream, router: Router) -> io:
     served.map_err(io::Error::other)
 }
 
-async fn check_token(State(token): State<[u8; 32]>, request: Request, next: Next) -> Response {
+async fn check_token(State(access): State<watch::Receiver<AdminAccess>>, request: Request, next: Next) -> Response {
+    let token = access.borrow().token;
     let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let shown = shown.and_then(|value| value.strip_prefix("Bearer "));
-    if shown.is_some_and(|shown| sha256(shown.trim().as_bytes()) == token) {
+    if token.is_none() || shown.map(|shown| sha256(shown.trim().as_bytes())) == token {
         return next.run(request).await;
     }
     let text =

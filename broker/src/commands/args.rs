@@ -388,8 +388,9 @@ pub struct CheckConfig {
 /// Arguments of `probe`.
 #[derive(Debug, Args)]
 #[command(after_help = "The command exits with status 1 if the node does not answer or, for `readyz`, is not ready. \
-                  It reads the address of the node's health and metrics port from node.toml, and uses TLS if that \
-                  port is configured for it.
+                  For `livez` and `readyz`, it asks the socket in the node's data directory, which needs no \
+                  credentials. For `metrics`, or if that socket cannot be used, it asks the health and metrics port \
+                  that node.toml names, with TLS if that port is configured for it.
 
 Example:
   sudo unibus-node probe readyz --config /etc/unibus/node.toml")]

@@ -1,19 +1,24 @@
-//! `unibus-node probe`: asks the admin port of the node on this host, plainly or over TLS, as its configuration has it.
+//! `unibus-node probe`: asks the node on this host about its state.
+//!
+//! All nodes of a cluster get a changed secret at the same time, so their health must not depend on one. Liveness and
+//! readiness are therefore asked on the local socket, which needs no credentials. The admin port answers for a node
+//! that has no socket yet, and for users who cannot open it. It also serves the metrics, as it does for Prometheus.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::args::{Probe, Question};
+use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::tls;
 
@@ -21,6 +26,8 @@ use crate::setup::tls;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Most bytes read of an answer: far more than the metrics of a node with the most groups and consumers.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
+/// The variable that overrides `data_dir`.
+const DATA_DIR_VARIABLE: &str = "UNIBUS_NODE_DATA_DIR";
 
 /// An answer of the admin port.
 #[derive(Debug)]
@@ -33,11 +40,34 @@ pub struct Answer {
 
 /// Runs `probe`: prints the answer, and fails if it is not 200.
 pub async fn run(args: &Probe) -> Result<(), String> {
-    let overrides = config::own_overrides().map_err(|error| error.to_string())?;
-    let file = config::load(&args.config, &overrides).map_err(|error| error.to_string())?;
-    let base = args.config.parent().unwrap_or(Path::new(""));
-    let path = args.what.path();
-    let answer = ask(&file, base, path).await?;
+    run_with(args.what, Ok(args.config.clone())).await
+}
+
+/// Like [`run`]. `config` is the path of `node.toml`, or the reason why the node's bundle cannot be used.
+pub(super) async fn run_with(what: Question, config: Result<PathBuf, String>) -> Result<(), String> {
+    let node = config.and_then(|config| {
+        let file = config::own_overrides().and_then(|overrides| config::load(&config, &overrides));
+        Ok((file.map_err(|error| error.to_string())?, config.parent().unwrap_or(Path::new("")).to_owned()))
+    });
+    let data_dir = match &node {
+        Ok((file, base)) => Some(base.join(&file.data_dir)),
+        // A running node keeps its configuration when the file is damaged.
+        Err(_) => std::env::var_os(DATA_DIR_VARIABLE).map(PathBuf::from).filter(|dir| dir.is_absolute()),
+    };
+
+    let path = what.path();
+    let asked = async {
+        if let Some(data_dir) = data_dir.filter(|_| what != Question::Metrics)
+            && let Ok(answer) = ask_socket(&data_dir, path).await
+        {
+            return Ok(answer);
+        }
+        let (file, base) = node.as_ref().map_err(String::clone)?;
+        ask_port(file, base, path).await
+    };
+    let name = node.as_ref().map_or_else(|_| "the node".into(), |(file, _)| format!("node {}", file.name));
+    let answer = in_time(&name, path, asked).await?;
+
     match io::stdout().write_all(answer.body.as_bytes()) {
         // `head` has seen enough.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(format!("print the answer: {error}")),
@@ -45,7 +75,7 @@ pub async fn run(args: &Probe) -> Result<(), String> {
     }
     match answer.status {
         200 => Ok(()),
-        status => Err(format!("{path}: node {} answered {status}, expected 200", file.name)),
+        status => Err(format!("{path}: {name} answered {status}, expected 200")),
     }
 }
 
@@ -54,16 +84,27 @@ pub async fn run(args: &Probe) -> Result<(), String> {
 /// # Errors
 /// The reason why it is not ready, or does not answer.
 pub(super) async fn ready(file: &NodeFile, base: &Path) -> Result<(), String> {
-    let answer = ask(file, base, Question::Readyz.path()).await?;
+    let path = Question::Readyz.path();
+    let answer = in_time(&format!("node {}", file.name), path, ask_port(file, base, path)).await?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 
-async fn ask(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
-    let asked = tokio::time::timeout(PATIENCE, ask_patiently(file, base, path));
-    asked.await.map_err(|_| format!("{path}: no answer from node {} within {} s", file.name, PATIENCE.as_secs()))?
+async fn in_time(
+    name: &str,
+    path: &str,
+    asked: impl Future<Output = Result<Answer, String>>,
+) -> Result<Answer, String> {
+    let asked = tokio::time::timeout(PATIENCE, asked).await;
+    asked.map_err(|_| format!("{path}: no answer from {name} within {} s", PATIENCE.as_secs()))?
 }
 
-async fn ask_patiently(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
+/// Asks the local socket. That of a node of 0.3 or older speaks only gRPC, and fails at once.
+async fn ask_socket(data_dir: &Path, path: &str) -> io::Result<Answer> {
+    get(UnixStream::connect(data_dir.join(SOCKET_NAME)).await?, path, "").await
+}
+
+/// Asks the admin port, plainly or over TLS, as the node's configuration has it.
+async fn ask_port(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
     let address = reachable(file.listen_address("listen.admin").map_err(|error| error.to_string())?);
     let failed =
         |error: io::Error| format!("{path}: ask node {} at {address}: {error}; {}", file.name, remedy(file, &error));

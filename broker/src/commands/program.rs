@@ -93,7 +93,6 @@ fn choose_config(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), Strin
 fn execute(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
     if let Command::CheckConfig(CheckConfig { config })
     | Command::Run(Run { config, .. })
-    | Command::Probe(Probe { config, .. })
     | Command::Recover(Recover { config, .. })
     | Command::Admin(Admin::Add(AdminAdd { config, .. })) = &mut command
     {
@@ -106,7 +105,10 @@ fn execute(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
         Command::CheckConfig(args) => check_node(&args),
         Command::CheckHost(args) => check_host::run(&args),
         Command::Run(args) => run_node(&args, options::<RunOptions>(matches).form_until),
-        Command::Probe(args) => block_on(probe::run(&args)),
+        Command::Probe(Probe { what, mut config }) => {
+            let chosen = choose_config(&mut config, matches).map(|()| config);
+            block_on(probe::run_with(what, chosen))
+        }
         Command::Join(args) => join_cluster(&args),
         Command::Admit(args) => plan::admit_among(&args, &options::<AdmitOptions>(matches).healed),
         Command::Recover(args) => recover_node(&args),
@@ -179,7 +181,7 @@ fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
             launch = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                identified = Box::pin(sources.identify(launch.resolved)) => identified?,
+                identified = Box::pin(sources.identify(launch)) => identified?,
             };
         }
         Box::pin(run::run_with(launch, with_stdin, stop)).await

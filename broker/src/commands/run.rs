@@ -21,7 +21,7 @@ use unibus_raft_store::env::Net;
 use unibus_raft_store::{RaftTiming, StoreConfig};
 
 use crate::api;
-use crate::api::admin::{self, Probe, Probed};
+use crate::api::admin::{self, Guard, Probe, Probed};
 use crate::api::local::LocalSocket;
 use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
@@ -29,9 +29,11 @@ use crate::cluster::formation;
 use crate::cluster::healing::Provisions;
 use crate::env::{ProductionEnv, align_ticks, descriptors, listen, supervisor};
 use crate::node::{self, Node, NodeConfig};
+use crate::setup::config::AdminSection;
 use crate::setup::plan::Plan;
 use crate::setup::renewal;
 use crate::setup::resolve::Resolved;
+use crate::setup::tls::ClientTls;
 
 /// Time for open requests to be answered after the streams were told to end.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
@@ -41,33 +43,47 @@ const HEALTH_EVERY: Duration = Duration::from_millis(200);
 /// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason).
 pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
     forbid_core_dumps()?;
-    run_with(Launch { resolved, user_connections: CONNECTIONS_PER_USER_MAX, provisions: None }, false, stop).await
+    let admin = AdminSection::default();
+    run_with(Launch { resolved, admin, user_connections: CONNECTIONS_PER_USER_MAX, provisions: None }, false, stop)
+        .await
 }
 
 /// A node that is about to start.
 pub(super) struct Launch {
     pub resolved: Resolved,
+    /// The files from which the credentials of the admin port are reloaded.
+    pub admin: AdminSection,
     /// Maximum number of connections per user.
     pub user_connections: usize,
     /// The public part of its bundle, if it runs from one.
     pub provisions: Option<Provisions>,
 }
 
+impl Launch {
+    /// The guard of the admin port, which follows its files; `None` if callers need no credentials.
+    pub fn admin_guard(&self, tls: ClientTls) -> Option<Guard> {
+        let first = self.resolved.admin_access.clone()?;
+        let dir = self.resolved.certificate_source.dir.clone();
+        Some((renewal::follow_access(first, self.admin.clone(), dir), tls))
+    }
+}
+
 /// Like [`run`], also for a node of a bundle or of `unibus-node dev`. The caller forbids core dumps.
 pub(super) async fn run_with(
-    Launch { resolved, user_connections, provisions }: Launch,
+    launch: Launch,
     is_development: bool,
     stop: impl Future<Output = ()>,
 ) -> Result<(), String> {
     descriptors::raise_limit();
-    let data_dir = resolved.data_dir.clone();
+    let data_dir = launch.resolved.data_dir.clone();
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
-    let ports = Ports::open(&resolved, user_connections).await?;
+    let ports = Ports::open(&launch.resolved, launch.user_connections).await?;
+    let guard = launch.admin_guard(ports.client.tls());
+    let Launch { resolved, provisions, .. } = launch;
     let net = resolved.bind_peer_port()?;
     let (stopping, stopped) = watch::channel(false);
     let probed = Probed::default();
-    let admin_access = resolved.admin_access.clone().map(|access| (access, ports.client.tls()));
-    let mut admin = tokio::spawn(admin::serve(ports.admin, probed.clone(), admin_access, until(stopped.clone())));
+    let mut admin = tokio::spawn(admin::serve_guarded(ports.admin, probed.clone(), guard, until(stopped.clone())));
     let env = ProductionEnv::new(net.0.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
     if let Some(provisions) = &provisions {
         net.0.set_peers(provisions.addresses(&net.1, resolved.node));
@@ -102,7 +118,7 @@ pub(super) async fn run_with(
     }
     let (source, client_tls) = (resolved.certificate_source, ports.client.tls());
     tokio::spawn(renewal::watch(source, node.identity().cluster, net.0.clone(), client_tls, used));
-    tokio::spawn(show(probed, NodeProbe { node: node.clone(), connections: ports.client.connections() }));
+    tokio::spawn(show(probed.clone(), NodeProbe { node: node.clone(), connections: ports.client.connections() }));
     let local = open_local(&data_dir)?;
     let (health, health_service) = health_reporter();
     // The reporter starts with "serving".
@@ -116,8 +132,9 @@ pub(super) async fn run_with(
     });
     let router =
         server::limited().add_routes(api::with_reflection(api::routes(node.service()).add_service(health_service)));
-    let mut local =
-        tokio::spawn(local.serve(server::limited().add_routes(api::routes(node.service())), until(stopped.clone())));
+    let local_routes = api::routes(node.service()).into_axum_router().merge(admin::pages(probed));
+    let local_router = server::limited().accept_http1(true).add_routes(local_routes.into());
+    let mut local = tokio::spawn(local.serve(local_router, until(stopped.clone())));
     let mut client = tokio::spawn(ports.client.serve(router, until(stopped)));
     let outcome = tokio::select! {
         biased;

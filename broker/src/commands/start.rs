@@ -50,22 +50,22 @@ impl Sources {
         restore::check_moved(path, &resolved.data_dir)?;
         resolved.effective = config::effective(path, file, from_env, from_flags).map_err(|error| error.to_string())?;
         let user_connections = config::user_connections(path, from_env).map_err(|error| error.to_string())?;
-        Ok(Launch { resolved, user_connections, provisions: None })
+        Ok(Launch { resolved, admin: file.admin.clone(), user_connections, provisions: None })
     }
 
     /// Loads the `planned` node of a bundle under the identity in its data directory, or waits until it may take one.
-    pub async fn identify(&self, planned: Resolved) -> Result<Launch, String> {
-        if let Some(id) = settled_id(&planned).await? {
+    pub async fn identify(&self, planned: Launch) -> Result<Launch, String> {
+        if let Some(id) = settled_id(&planned.resolved).await? {
             return self.launch_as(id);
         }
-        let listener = run::bind_admin(&planned).await?;
+        let listener = run::bind_admin(&planned.resolved).await?;
         let probed = Probed::default();
-        let tls = ClientTls::new(planned.certificates.client.clone());
-        let access = planned.admin_access.clone().map(|access| (access, tls.clone()));
+        let tls = ClientTls::new(planned.resolved.certificates.client.clone());
+        let guard = planned.admin_guard(tls.clone());
         let stopped = "the admin listener failed; the process exits so that it can be restarted";
         tokio::select! {
-            id = Box::pin(self.wait(planned, &probed, &tls)) => self.launch_as(id?),
-            _ = admin::serve(listener, probed.clone(), access, pending()) => Err(stopped.into()),
+            id = Box::pin(self.wait(planned.resolved, &probed, &tls)) => self.launch_as(id?),
+            _ = admin::serve_guarded(listener, probed.clone(), guard, pending()) => Err(stopped.into()),
             () = supervisor::tell(|| probed.not_ready(), true) => unreachable!("it never returns"),
         }
     }

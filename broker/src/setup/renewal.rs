@@ -1,11 +1,13 @@
-//! Loads a node's certificates again whenever their files change.
+//! Loads a node's certificates and the credentials of its admin port again whenever their files change.
 #![allow(clippy::disallowed_methods)] // Production only: tokio's time.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 pub use unibus_broker_core::certificates::renewal::{CertificateSource, Certificates, InUse};
 use unibus_proto::id::ClusterId;
 
+use super::config::{AdminAccess, AdminSection};
 use super::tls::{self, ClientTls};
 use crate::cluster::peer::quic::QuicNet;
 
@@ -60,4 +62,37 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
             }
         }
     }
+}
+
+/// Follows the files that `section` names in `dir`, which held `first`, until the result is dropped. Files that cannot
+/// be used leave the last credentials in force.
+pub(crate) fn follow_access(
+    first: AdminAccess,
+    section: AdminSection,
+    dir: PathBuf,
+) -> tokio::sync::watch::Receiver<AdminAccess> {
+    let mut seen = Ok(Some(first.clone()));
+    let (access, followed) = tokio::sync::watch::channel(first);
+    tokio::spawn(async move {
+        while !access.is_closed() {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let found = section.access(&dir);
+            if found == seen {
+                continue;
+            }
+            seen = found;
+            match &seen {
+                Ok(Some(found)) => {
+                    access.send_replace(found.clone());
+                    tracing::info!("the credentials of the admin port were reloaded");
+                }
+                // The credentials did not come from files.
+                Ok(None) => return,
+                Err(why) => {
+                    tracing::warn!(why, "the admin port's new credentials cannot be used; the node keeps the old ones")
+                }
+            }
+        }
+    });
+    followed
 }

@@ -91,7 +91,8 @@ spec:
             {{- if .Values.metrics.tokenSecret }}
             - {name: metrics, containerPort: 7402, protocol: TCP}
             {{- end }}
-          # The kubelet cannot call the admin port, which needs a token or loopback. `probe` gives up after 10 s.
+          # The kubelet cannot call the admin port, which needs a token or loopback. `probe` asks the socket in the
+          # data directory, so that a changed Secret cannot fail all pods at once. It gives up after 10 s.
           startupProbe:
             exec: {command: [unibus-node, probe, livez]}
             periodSeconds: 2
