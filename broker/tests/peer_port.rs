@@ -448,3 +448,64 @@ impl Elsewhere for tokio::runtime::Runtime {
         .expect("bound")
     }
 }
+
+/// Runs a test in a runtime with a single thread for look-ups, which [`delay_look_ups`] can occupy.
+fn with_one_resolver(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
+    runtime.expect("a runtime").block_on(test);
+}
+
+/// Holds up all look-ups for `delay`, or until the result is dropped.
+fn delay_look_ups(delay: Duration) -> std::sync::mpsc::Sender<()> {
+    let (release, released) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || released.recv_timeout(delay));
+    release
+}
+
+/// Node 2, which knows a running node 1 by a name.
+fn node_with_named_peer() -> QuicNet {
+    let ca = authority("peer");
+    let (one, address) = node_one(&ca);
+    echo(one);
+    let two = bind(2, &peer_cert(&ca, 2), &ca, &[]);
+    two.set_peers([(NodeId(1), format!("localhost:{}", address.port()))].into());
+    two
+}
+
+#[test]
+fn a_look_up_may_take_longer_than_a_handshake() {
+    with_one_resolver(async {
+        let two = node_with_named_peer();
+        let _delay = delay_look_ups(Duration::from_secs(3));
+
+        assert_eq!(speak(&two, 1).await.expect("answered"), "2:hello");
+    });
+}
+
+#[test]
+fn a_peer_is_dialled_at_its_last_address_while_look_ups_hang() {
+    with_one_resolver(async {
+        let two = node_with_named_peer();
+        assert_eq!(speak(&two, 1).await.expect("answered"), "2:hello");
+
+        let _delay = delay_look_ups(2 * PATIENCE);
+        two.reconnect();
+
+        let answer = tokio::time::timeout(PATIENCE, speak(&two, 1)).await.expect("it does not wait for the look-up");
+        assert_eq!(answer.expect("answered"), "2:hello");
+    });
+}
+
+#[tokio::test]
+async fn a_name_without_an_address_is_blamed_on_dns() {
+    let two = node_with_named_peer();
+    // An empty label fails without a query.
+    two.set_peers([(NodeId(1), "no..name:7401".into())].into());
+
+    let why = speak(&two, 1).await.expect_err("it has no address").to_string();
+
+    assert!(
+        why.contains("node 1 at no..name:7401: its name cannot be looked up") && why.contains("check DNS"),
+        "{why}"
+    );
+}

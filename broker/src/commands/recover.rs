@@ -195,6 +195,9 @@ async fn look(
 async fn answering(env: &ProductionEnv, identity: &Identity, others: &[PlannedNode]) -> Vec<String> {
     let net = env.net();
     net.set_peers(others.iter().map(|node| (NodeId(node.node_id), node.peer_address.clone())).collect());
+    for unresolved in net.look_up_peers().await {
+        eprintln!("warning: cannot check whether this node is still running: {unresolved}");
+    }
     let asked = others.iter().map(async |node| {
         // One failed dial does not show that a node is lost.
         let connect = async {

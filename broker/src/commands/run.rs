@@ -37,6 +37,8 @@ use crate::setup::tls::ClientTls;
 
 /// Time for open requests to be answered after the streams were told to end.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
+/// Maximum time by which name servers delay the start. glibc asks the third and last one after 10 s.
+const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
 const SIGN_KEY_EVERY: Duration = Duration::from_secs(1);
 const HEALTH_EVERY: Duration = Duration::from_millis(200);
 
@@ -96,6 +98,8 @@ pub(super) async fn run_with(
         node = %resolved.node, %name, cluster = %net.1.cluster, peer = %resolved.listen_peer,
         client = %resolved.listen_client, admin = %resolved.listen_admin, data = %data_dir.display(), "starting"
     );
+    // While it opens, the store gives its peers little time to say whether its directory is an old copy.
+    drop(tokio::time::timeout(LOOK_UP_PATIENCE, net.0.look_up_peers()).await);
     let config = node_config(&resolved, net.1);
     align_ticks(config.store.raft.heartbeat / 2);
     let started = match provisions {

@@ -31,6 +31,7 @@ use unibus_raft_store::env::{Clock, Duplex, Env, InstantOf, now, spawn};
 use unibus_raft_store::stream::SETTINGS;
 
 use crate::certificates::renewal::InUse;
+use crate::cluster::peer::LOOK_UP_FAILED;
 use crate::cluster::peer::exchange::Peers;
 use crate::cluster::peer::link::{self, Responder};
 pub use crate::counters::{Counted, Counters};
@@ -189,8 +190,11 @@ impl<E: Env> Service<E> {
         let (nodes, heard) = (self.nodes().len(), self.peers_reachable() + 1);
         let is_majority = 2 * heard > nodes;
         self.inner.heard.fetch_or(is_majority, Ordering::Relaxed);
-        let others = self.shards().peers().refusals().into_iter().find(|why| why.contains(SETTINGS));
-        let remedy = others.unwrap_or_else(|| {
+        let refusals = self.shards().peers().refusals();
+        let reason = |words: &str| refusals.iter().find(|why| why.contains(words)).cloned();
+        // Under Kubernetes, a node that does not run has no name either.
+        let unresolved = || reason(LOOK_UP_FAILED).map(|why| format!("start the others if they are down; {why}"));
+        let remedy = reason(SETTINGS).or_else(unresolved).unwrap_or_else(|| {
             "start the others, or check that the firewalls pass UDP between the nodes' peer ports".into()
         });
         (!is_majority).then(|| format!("this node has heard from {heard} of {nodes} nodes, itself included; {remedy}"))

@@ -5,6 +5,7 @@ mod congestion;
 mod driver;
 pub mod frame;
 mod incoming;
+mod names;
 mod paths;
 pub mod quic;
 mod refusals;

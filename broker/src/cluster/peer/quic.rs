@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
 use quinn::{Connection, ConnectionError, Endpoint, Runtime, VarInt};
@@ -24,6 +25,7 @@ use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
 
 use super::driver::GatheringRuntime;
 use super::incoming::{Incoming, LEFT};
+use super::names::Names;
 use super::paths::{Paths, SAMPLE_INTERVAL};
 use super::refusals::Refusals;
 use super::screen::{Screen, ScreenedSocket};
@@ -36,7 +38,7 @@ use crate::setup::tls::Material;
 /// Number of concurrent handshakes above which an address must first be validated.
 const UNVALIDATED_MAX: usize = 32;
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
-/// Time after which a dial is started again: the peer may have started after the first packet was sent.
+/// Time after which a handshake is started again: the peer may have started after the first packet was sent.
 const DIAL_PATIENCE: Duration = Duration::from_secs(2);
 /// Interval at which a new connection is looked at until its peer has confirmed it: about a round trip on a LAN.
 const CONFIRMED_EVERY: Duration = Duration::from_millis(1);
@@ -71,6 +73,7 @@ struct Inner {
     peers: RwLock<BTreeMap<NodeId, String>>,
     /// Second addresses of peers, which are dialled if the first ones do not answer.
     fallbacks: RwLock<BTreeMap<NodeId, String>>,
+    names: Names,
     slots: RwLock<BTreeMap<(NodeId, bool), Slot>>,
     accepted: Mutex<mpsc::Receiver<Accepted>>,
     handshakes: AtomicUsize,
@@ -102,6 +105,7 @@ impl QuicNet {
             node: settings.node,
             peers: RwLock::new(settings.peers),
             fallbacks: RwLock::default(),
+            names: Names::default(),
             slots: RwLock::default(),
             accepted: Mutex::new(accepted),
             handshakes: AtomicUsize::new(0),
@@ -137,6 +141,18 @@ impl QuicNet {
     /// that have moved together find each other this way, before they have the quorum to record their new addresses.
     pub fn keep_peers_as_fallbacks(&self) {
         *self.inner.fallbacks.write() = self.inner.peers.read().clone();
+    }
+
+    /// Looks up the names of all peers, so that a slow name server does not count against the time limits of the next
+    /// calls. Returns a description of each name that has no address.
+    pub(crate) async fn look_up_peers(&self) -> BTreeSet<String> {
+        let peers: Vec<NodeId> = self.inner.peers.read().keys().copied().collect();
+        let look_up = |peer| async move {
+            let address = self.inner.peers.read().get(&peer).cloned()?;
+            let why = self.inner.resolve(peer, &address).await.err()?;
+            Some(format!("{address}: {why}"))
+        };
+        join_all(peers.into_iter().map(look_up)).await.into_iter().flatten().collect()
     }
 
     /// The address on which the peer port listens.
@@ -317,32 +333,34 @@ impl Inner {
         })
     }
 
+    /// The socket addresses of a peer's `address` and of its fallback, as far as the port can reach their family.
+    async fn resolve(&self, peer: NodeId, address: &str) -> Result<Vec<SocketAddr>, String> {
+        let fallback = self.fallbacks.read().get(&peer).filter(|fallback| *fallback != address).cloned();
+        let second = async {
+            let Some(fallback) = &fallback else { return Vec::new() };
+            self.names.resolve(fallback).await.unwrap_or_default()
+        };
+        let mut found = match tokio::join!(self.names.resolve(address), second) {
+            (Err(why), second) if second.is_empty() => return Err(why),
+            (first, second) => [first.unwrap_or_default(), second].concat(),
+        };
+        let speaks_ipv6 = self.endpoint.local_addr().is_ok_and(|own| own.is_ipv6());
+        found.retain(|address| speaks_ipv6 || address.is_ipv4());
+        Ok(found)
+    }
+
     async fn dial(&self, peer: NodeId) -> Result<Connection, NetError> {
         let address = self.peers.read().get(&peer).cloned();
         let address = address.ok_or_else(|| NetError::Unreachable(format!("node {peer} is not in the plan")))?;
         let unreachable = |why: String| NetError::Unreachable(format!("node {peer} at {address}: {why}"));
-        let fallback = self.fallbacks.read().get(&peer).filter(|fallback| **fallback != address).cloned();
-        let names: Vec<String> = std::iter::once(address.clone()).chain(fallback).collect();
-        let dial = async {
-            let mut found = Vec::new();
-            let mut failure = None;
-            for name in names {
-                match tokio::net::lookup_host(name).await {
-                    Ok(addresses) => found.extend(addresses),
-                    Err(error) => failure = failure.or(Some(error)),
-                }
-            }
-            if let Some(error) = failure.filter(|_| found.is_empty()) {
-                return Err(unreachable(format!("look up: {error}")));
-            }
-            let speaks_ipv6 = self.endpoint.local_addr().is_ok_and(|own| own.is_ipv6());
-            let usable = found.into_iter().filter(|address| speaks_ipv6 || address.is_ipv4()).collect();
-            self.dial_any(peer, usable).await.map_err(unreachable)
-        };
+        let addresses = self.resolve(peer, &address).await.map_err(unreachable)?;
+
         let round_trip = self.paths.stats(peer).unwrap_or_default().round_trip;
-        let connection = tokio::time::timeout(DIAL_PATIENCE + allowance(round_trip).min(ALLOWANCE_MAX), dial)
+        let patience = DIAL_PATIENCE + allowance(round_trip).min(ALLOWANCE_MAX);
+        let connection = tokio::time::timeout(patience, self.dial_any(peer, addresses))
             .await
-            .map_err(|_| unreachable(format!("no answer within {DIAL_PATIENCE:?} on UDP")))??;
+            .unwrap_or_else(|_| Err(format!("no answer within {DIAL_PATIENCE:?} on UDP")))
+            .map_err(unreachable)?;
         match self.authenticate(&connection) {
             Ok(node) if node == peer => Ok(connection),
             Ok(node) => Err(refuse(

@@ -19,8 +19,8 @@ use unibus_raft_store::stream::{StreamError, open_stream};
 use super::Provisions;
 use crate::cluster::members::join::ASK_PATIENCE;
 use crate::cluster::members::{Members, has_left, id_of};
-use crate::cluster::peer::OTHER_ID;
 use crate::cluster::peer::exchange::Peers;
+use crate::cluster::peer::{LOOK_UP_FAILED, OTHER_ID};
 use crate::cluster::plan::{Plan, PlanNode};
 
 /// Pause between two rounds of inquiries. Each wrong id costs the peer a handshake.
@@ -60,6 +60,8 @@ pub(crate) struct Answers(pub(super) BTreeMap<String, Result<InquiryResponse, Mi
 pub(super) enum Miss {
     #[error("does not answer on its UDP peer port")]
     Silent,
+    #[error("has a name that cannot be looked up in DNS")]
+    Unresolved,
     #[error("runs under the id of no member, and may be blank")]
     OtherId,
     #[error("fails the TLS handshake")]
@@ -78,6 +80,7 @@ impl From<StreamError> for Miss {
             StreamError::Refused { why, .. } => Self::Refused(why),
             error if error.to_string().contains(OTHER_ID) => Self::OtherId,
             error if error.to_string().contains(TLS_FAILURE) => Self::Untrusted,
+            error if error.to_string().contains(LOOK_UP_FAILED) => Self::Unresolved,
             _ => Self::Silent,
         }
     }
@@ -273,7 +276,7 @@ fn first<'a, E: Env, T: Send + 'a>(
         while let Some(outcome) = attempts.next().await {
             match outcome {
                 Err(Miss::OtherId) => {}
-                Err(Miss::Silent) => miss = Miss::Silent,
+                Err(unreached @ (Miss::Silent | Miss::Unresolved)) => miss = unreached,
                 reached => return reached,
             }
         }
