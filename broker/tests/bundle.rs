@@ -175,6 +175,53 @@ fn later_nodes_and_certificates_respect_spares_and_aliases() {
 }
 
 #[test]
+fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
+    for (changes, words) in [
+        (&["--add n4 --host 127.0.0.4"][..], "node 13 (n4)"),
+        (&["--spares 4"], "node 13 (n1)"),
+        (&["--renew authorities", "--renew certificates"], "newer certificate authorities"),
+    ] {
+        let site = Site::plan();
+        site.copy("plan", "old");
+        for change in changes {
+            site.ok(&format!("plan {change} --bundle nodes.bundle"));
+        }
+        let secrets = || ["nodes.bundle", "old/ca/nodes.toml", "old/n1/peer.crt"].map(|name| site.read(name));
+        let before = secrets();
+
+        for change in ["", "--renew certificates", "--add n4 --host 127.0.0.4"] {
+            let why = failure(&site.run(&format!("plan --out old {change} --bundle nodes.bundle")));
+            assert!(why.contains(&format!("it has {words}, which the plan in old lacks")), "{why}");
+        }
+        assert!(secrets() == before);
+    }
+}
+
+#[test]
+fn a_node_keeps_its_data_if_its_bundle_is_from_an_outdated_plan() {
+    let mut site = Site::plan();
+    site.copy("plan", "old");
+    // Both plans have a node n4, as those from before and after a restore have, but under different ids.
+    let Ports { peer, client, .. } = Ports::free(1).unwrap()[0];
+    let add = format!("--add n4 --host 127.0.0.1 --peer-port {peer} --client-port {client} --data-dir n4");
+    site.ok(&format!("plan --out old {add} --bundle old.bundle"));
+    site.ok("plan --spares 5 --bundle nodes.bundle");
+    site.ok(&format!("plan {add} --bundle nodes.bundle"));
+    let data_dir = site.at("n4");
+    let mut node = site.command("run --exit-with-stdin --config plan/n4/node.toml");
+    node.env("UNIBUS_NODE_DATA_DIR", &data_dir).env("UNIBUS_NODE_STORE_WAL_FILE_BYTES", (4 << 20).to_string());
+    let Ports { admin, .. } = Ports::free(1).unwrap()[0];
+    node.env("UNIBUS_NODE_LISTEN_ADMIN", format!("127.0.0.1:{admin}"));
+    site.running.insert("n4", node.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    until("n4 has data", || data_dir.join(SOCKET_NAME).exists().then_some(()));
+
+    let why = failure(&site.run("check-config --bundle old.bundle --name n4"));
+
+    assert!(why.contains("the bundle is older than the directory. Keep the directory"), "{why}");
+    assert!(!why.contains("empty"), "{why}");
+}
+
+#[test]
 fn mistakes_change_nothing_and_show_no_secret() {
     let site = Site::plan();
     let line = site.read("nodes.bundle");

@@ -194,6 +194,10 @@ fn a_backup_is_restored_into_the_blank_directories_of_waiting_nodes() {
     cluster.start("n1", "127.0.0.1");
     until("n1 waits", || cluster.home.sh("unibus-node probe livez --bundle nodes.bundle --name n1").status.success());
     cluster.home.ok("unibus-node restore backup --hosts cluster.toml --ca plan/ca --out new --bundle nodes.bundle");
+    let outdated = cluster.home.fails("unibus-node plan --out plan --renew certificates --bundle nodes.bundle", &[1]);
+    assert!(outdated.contains("it has node 7 (n1), which the plan in plan lacks"), "{outdated}");
+    // The new plan may replace a bundle of the lost cluster.
+    cluster.home.ok("unibus-node plan --out plan --bundle lost && unibus-node plan --out new --bundle lost");
     cluster.start("n2", "127.0.0.1");
 
     let home = &cluster.home;

@@ -113,11 +113,11 @@ impl Roster {
         let Some(spare) = self.ledger.spares_of(&planned.name).find(|spare| spare.id == id.0) else {
             return Err(format!(
                 "data directory {}: it belongs to node {id}, expected node {} ({}) or one of its spares in the \
-                 bundle; check --name, and deploy the newest bundle. If the cluster was restored from a backup, give \
-                 the node an empty directory or volume",
+                 bundle; {}",
                 planned.data_dir.display(),
                 planned.node_id,
-                planned.name
+                planned.name,
+                self.remedy_for(id)
             ));
         };
         let mut file = NodeFile { node_id: id.0, tls: spare.files(planned.tls.clone()), ..planned.clone() };
@@ -127,6 +127,23 @@ impl Roster {
             own.sign_key.clone_from(&spare.sign_key);
         }
         Ok(file)
+    }
+
+    /// The remedy for a data directory of node `id` that another node was given. No remedy deletes data, because the
+    /// bundle may be the wrong one, and all nodes would get the same advice.
+    fn remedy_for(&self, id: NodeId) -> String {
+        match self.ledger.name_of(id) {
+            Some(name) => format!("it is the directory of {name}, so check --name and the data directory"),
+            None if self.ledger.is_before_restore(id) => {
+                "the bundle is from a later restore than the directory. If that restore is to replace this cluster, \
+                 move the directory aside and fill a blank one with `unibus-node restore --fill`; otherwise deploy \
+                 the bundle with which the node last ran"
+                    .into()
+            }
+            None => "the bundle is older than the directory. Keep the directory, and deploy a bundle from the newest \
+                     plan: after a restore, that is the folder that `restore` wrote"
+                .into(),
+        }
     }
 }
 

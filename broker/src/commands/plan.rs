@@ -53,19 +53,20 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
 fn packing(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -> Result<Packing, String> {
     let Some(bundle) = &options.bundle else { return Ok(Packing::default()) };
     let out = &args.out;
-    let mut cluster = None;
     let mut spares_max = SPARES_MAX;
     let mut names = BTreeSet::from_iter(args.add.clone());
     names.extend(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
     if list.is_none() || plan::is_plan(out) {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
+        write_bundle::check(bundle, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
+        write_bundle::check_current(bundle, out, &ledger)?;
         spares_max += ledger.hosts().map(|(name, ..)| ledger.spares_of(name).count()).max().unwrap_or(0);
-        cluster = Some(ledger.cluster_id(out).map_err(|error| error.to_string())?);
         names.extend(plan::folders(out).map_err(|error| error.to_string())?.into_iter().map(|folder| folder.name));
+    } else {
+        write_bundle::check(bundle, out, None)?;
     }
     names.retain(|name| Some(name) != args.replaces.as_ref());
 
-    write_bundle::check(bundle, out, cluster)?;
     if let Some(only) = options.only.as_ref().filter(|only| !names.contains(*only)) {
         let names = Vec::from_iter(names).join(", ");
         return Err(format!("--only: found {only:?}, expected a node with a folder in the plan: {names}"));

@@ -29,6 +29,19 @@ pub(super) fn check(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Resu
     Exposure::of(path).filter(Exposure::is_refused).map_or(Ok(()), |exposure| Err(format!("--bundle {exposure}")))
 }
 
+/// Checks that the plan in `out`, whose ledger is `plan`, is not older than a bundle at `path`. Nodes would not start
+/// from a bundle that lacks their identities.
+pub(super) fn check_current(path: &Path, out: &Path, plan: &Ledger) -> Result<(), String> {
+    let Some(missing) = Ledger::load(path).ok().and_then(|bundled| plan.lacks(&bundled)) else { return Ok(()) };
+    Err(format!(
+        "--bundle {}: it has {missing}, which the plan in {} lacks; expected the plan that wrote this bundle, or a \
+         later one. Nothing was changed. Pass the newest plan with --out: after a restore, that is the folder that \
+         `restore` wrote. If no node runs from this bundle any more, remove the file",
+        path.display(),
+        out.display()
+    ))
+}
+
 /// Writes the bundle of the plan in `out` to `path`, and describes it.
 pub(super) fn run(path: &Path, out: &Path, packing: &Packing) -> Result<(), String> {
     let bundle = plan::pack(out, packing, &SystemRng::default()).map_err(|error| error.to_string())?;

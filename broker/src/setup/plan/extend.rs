@@ -269,8 +269,35 @@ impl Ledger {
 
     /// The next id that was never used.
     pub fn next_id(&self) -> NodeId {
-        let used = self.node.iter().map(|known| known.id).chain(self.spare.iter().map(|spare| spare.id));
-        NodeId(used.max().unwrap_or(0) + 1)
+        NodeId(self.identities().map(|(id, ..)| id).max().unwrap_or(0) + 1)
+    }
+
+    /// Id, node name and public signing key of all nodes and spares.
+    fn identities(&self) -> impl Iterator<Item = (u64, &str, &str)> {
+        let nodes = self.node.iter().map(|known| (known.id, &*known.name, &*known.sign_key));
+        nodes.chain(self.spare.iter().map(|spare| (spare.id, &*spare.name, &*spare.sign_key)))
+    }
+
+    /// The name of the node that has this id, or a spare with it.
+    pub fn name_of(&self, id: NodeId) -> Option<&str> {
+        self.identities().find(|(known, ..)| *known == id.0).map(|(_, name, _)| name)
+    }
+
+    /// Returns true if the id is from before the restore that made this plan. A restore begins above all earlier ids.
+    pub fn is_before_restore(&self, id: NodeId) -> bool {
+        self.identities().all(|(known, ..)| id.0 < known)
+    }
+
+    /// Describes something that `other`, a ledger of the same cluster, has and this one lacks. A ledger only grows, so
+    /// this one is outdated then.
+    pub fn lacks(&self, other: &Self) -> Option<String> {
+        let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id))).peekable();
+        // An `other` without current ids is from before a restore, which may have made new authorities.
+        current.peek()?;
+        if let Some((id, name, _)) = current.find(|identity| self.identities().all(|own| own != *identity)) {
+            return Some(format!("node {id} ({name})"));
+        }
+        (self.authority < other.authority).then(|| "newer certificate authorities".into())
     }
 
     /// A copy in which the spares `healed` have taken the places of their nodes.
