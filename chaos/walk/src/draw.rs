@@ -201,10 +201,10 @@ impl Draw {
     }
 
     fn lie(&mut self) -> Lie {
-        use Tactic::{Fields, Impostor, Noise, OtherRoom, OtherUser, Past, Policy, Rare, Refusal, Replay};
+        use Tactic::{Fields, Impostor, Noise, OtherRoom, OtherUser, Past, Policy, Rare, Refusal, Replay, Time};
         let tactics = [
             Fields, Fields, Noise, Noise, Rare, Rare, Rare, Rare, Policy, Policy, Replay, Refusal, Past, Past,
-            OtherRoom, OtherUser, Impostor,
+            OtherRoom, OtherUser, Impostor, Time, Time,
         ];
         Lie {
             tactic: self.pick(&tactics),

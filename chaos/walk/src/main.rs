@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 9] = [
+const MUTANTS: [&str; 10] = [
     "upload-refused-late",
     "reader-deletes-jobs",
     "last-ignores-retention",
@@ -35,6 +35,7 @@ const MUTANTS: [&str; 9] = [
     "ids-forgotten-early",
     "other-room-signed",
     "own-room-unpinned",
+    "node-time-signed",
 ];
 
 /// Lets simulated users call the Rust SDK at random, and checks what they expect.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::Handle;
@@ -14,6 +15,8 @@ pub const ALL_ROOMS: &str = "walk.>";
 pub const RECOVERY: &str = "recovery";
 /// An ordinary user whom no admin ever adds to a room.
 pub const STRANGER: &str = "stranger";
+/// The time for which users ask that an invitation be valid.
+pub const INVITATION_LIFETIME: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Debug)]
 pub struct Route {
@@ -354,6 +357,8 @@ pub enum Tactic {
     OtherUser,
     /// Shows the liar's own keys as those of users.
     Impostor,
+    /// Makes programs sign in again, and tells them a time that is hours or weeks off.
+    Time,
 }
 
 /// One line of JSON for the setting, and one for each step.

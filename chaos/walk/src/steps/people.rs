@@ -13,7 +13,7 @@ use unibus_sim::run::cluster::client_address;
 
 use super::consumers::all_rooms;
 use crate::coverage::api;
-use crate::route::{Place, Protection, RECOVERY, Role, Rooting, User};
+use crate::route::{INVITATION_LIFETIME, Place, Protection, RECOVERY, Role, Rooting, User};
 use crate::site::sleep;
 use crate::verdict::{Checked, ensure};
 use crate::witness::Wish;
@@ -244,7 +244,7 @@ impl World {
         let cluster = self.site.cluster.cluster_id();
         let token =
             InvitationToken::generate(user.handle(), cluster, String::new(), Vec::new(), |key| self.random.fill(key));
-        let mut terms = InvitationTerms::new(vec![(place.subject(), RoomRole::Member)], Duration::from_secs(3_600));
+        let mut terms = InvitationTerms::new(vec![(place.subject(), RoomRole::Member)], INVITATION_LIFETIME);
         terms.new_clients_only = true;
         self.site.witness.lock().note_invitation(&token);
         self.ask(User::Ada, Wish::Invite(place.name().into(), user.name()));

@@ -1,13 +1,14 @@
 //! Nodes that lie. They remember every genuine answer, and have keys of their own, but none of a user.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
-use unibus_proto::v1::GetDeviceListResponse;
+use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse};
+use unibus_sim::sim::hub::Endpoint;
 use unibus_sim::sim::random::{Random, hash_bytes, mix};
 
 use super::schema::{Field, Rpc, Value, edit, split, visit};
@@ -21,6 +22,10 @@ const VALUES_MAX: usize = 24;
 const FIELDS_PER_LIE: u64 = 14;
 /// An RPC with at most this number of answers is seldom among the first calls of a step, which other lies hit.
 const RARE_CALLS_MAX: usize = 6;
+const HOUR_MS: i64 = 3_600_000;
+/// The errors of a false time. The smallest is within the tolerance of schedules, and within an invitation's lifetime.
+const TIME_ERRORS_MS: [i64; 6] =
+    [HOUR_MS / 30, -HOUR_MS / 30, HOUR_MS / 2, -HOUR_MS / 2, 480 * HOUR_MS, -480 * HOUR_MS];
 const MESSAGE_HEADER: &str = "grpc-message";
 
 /// The outcome of a call that no node has seen.
@@ -54,6 +59,10 @@ pub struct Liar {
     refusals: Vec<HeaderMap>,
     /// Genuine values, by message type or else by field name.
     values: BTreeMap<&'static str, Vec<Value>>,
+    /// The answer to the last genuine sign-in of each program.
+    sign_ins: BTreeMap<Endpoint, Bytes>,
+    /// The programs that were made to sign in again in this step.
+    signed_out: BTreeSet<Endpoint>,
 }
 
 fn kind_of(field: &'static Field) -> &'static str {
@@ -83,12 +92,15 @@ impl Liar {
             squats: Vec::new(),
             refusals: Vec::new(),
             values: BTreeMap::new(),
+            sign_ins: BTreeMap::new(),
+            signed_out: BTreeSet::new(),
         }
     }
 
     pub fn begin(&mut self, lie: Lie) {
         self.lie = Some(lie);
         self.calls = 0;
+        self.signed_out.clear();
         self.random = Random::stream(lie.seed, "liar", 0);
     }
 
@@ -113,13 +125,17 @@ impl Liar {
     }
 
     /// Answers a call in place of the nodes, or changes the question that they are asked.
-    pub fn intercept(&mut self, rpc: &'static Rpc, question: &mut Bytes) -> Option<Forgery> {
+    pub fn intercept(&mut self, program: Endpoint, rpc: &'static Rpc, question: &mut Bytes) -> Option<Forgery> {
         self.calls += 1;
         let lie = self.active_lie()?;
         let forgery = match lie.tactic {
             Tactic::OtherRoom | Tactic::OtherUser if is_lookup(rpc) => {
                 self.redirect(lie.tactic, rpc, question);
                 return None;
+            }
+            // The nodes would refuse claims for a false time, so the program gets its earlier token again.
+            Tactic::Time if rpc.name == "SignIn" && self.signed_out.contains(&program) => {
+                Forgery::Answer(self.sign_ins[&program].clone())
             }
             Tactic::Refusal if self.random.below(4) == 0 => Forgery::Refusal(self.random.pick(&self.refusals)?.clone()),
             Tactic::Rare if self.is_rare(rpc) && self.random.below(8) == 0 => {
@@ -132,6 +148,14 @@ impl Liar {
         };
         self.told.push(rpc.name.clone());
         Some(forgery)
+    }
+
+    /// Returns whether a call loses its token on the way, so that its program signs in again and asks for the time.
+    pub fn signs_out(&mut self, program: Endpoint, rpc: &Rpc) -> bool {
+        self.active_lie().is_some_and(|lie| lie.tactic == Tactic::Time)
+            && !matches!(rpc.name.as_str(), "Challenge" | "SignIn")
+            && self.sign_ins.contains_key(&program)
+            && self.signed_out.insert(program)
     }
 
     fn redirect(&mut self, tactic: Tactic, rpc: &Rpc, question: &mut Bytes) {
@@ -169,12 +193,16 @@ impl Liar {
     }
 
     /// Records a genuine answer, or one message of a stream, and returns what the program gets.
-    pub fn pass(&mut self, rpc: &'static Rpc, question: &Bytes, answer: Bytes) -> Bytes {
+    pub fn pass(&mut self, program: Endpoint, rpc: &'static Rpc, question: &Bytes, answer: Bytes) -> Bytes {
         self.record(rpc, question, &answer);
+        if rpc.name == "SignIn" {
+            self.sign_ins.insert(program, answer.clone());
+        }
         let Some(lie) = self.active_lie() else { return answer };
         let mut altered = Vec::new();
         let told = match lie.tactic {
             Tactic::Replay if self.random.below(6) == 0 => self.any_answer(rpc).unwrap_or_default(),
+            Tactic::Time if rpc.name == "Challenge" && self.signed_out.contains(&program) => misdate(lie, &answer),
             Tactic::Impostor => self.impersonate(rpc, question, &answer),
             Tactic::Rare if !self.is_rare(rpc) => return answer,
             Tactic::Fields | Tactic::Noise | Tactic::Rare | Tactic::Policy => {
@@ -271,6 +299,13 @@ impl Liar {
         let choices = [number.saturating_add(1), number.saturating_sub(1), number_in(other), u64::MAX];
         Value::Number(wire_type, choices[self.random.below(4) as usize])
     }
+}
+
+/// A challenge with a false time, whose error is the same for all calls of a lie.
+fn misdate(lie: Lie, challenge: &Bytes) -> Bytes {
+    let genuine = ChallengeResponse::decode(challenge.clone()).expect("a node has encoded it");
+    let error_ms = TIME_ERRORS_MS[lie.seed as usize % TIME_ERRORS_MS.len()];
+    ChallengeResponse { now_ms: genuine.now_ms.saturating_add_signed(error_ms), ..genuine }.encode_to_vec().into()
 }
 
 fn is_chosen(tactic: Tactic, salt: u64, field: &str) -> bool {

@@ -93,18 +93,22 @@ impl Service<Request<Body>> for Connection {
 
 impl Connection {
     async fn relay(mut self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
-        let Wire { sender, witness, liar, .. } = self.wire;
-        let (head, body) = request.into_parts();
+        let Wire { network, sender, witness, liar } = self.wire;
+        let program = network.endpoint();
+        let (mut head, body) = request.into_parts();
         let rpc: &'static Rpc = &SCHEMA.rpcs[head.uri.path()];
+        if liar.lock().signs_out(program, rpc) {
+            head.headers.remove(http::header::AUTHORIZATION);
+        }
         let mut body = map_messages(body, move |message| {
-            witness.lock().hear(sender, rpc, &message);
+            witness.lock().hear(sender, rpc, &message, network.wall_ms());
             message
         });
 
         let mut question = Bytes::new();
         if !rpc.streams_requests {
             question = body.collect().await?.to_bytes().slice(PREFIX_BYTES..);
-            let forgery = liar.lock().intercept(rpc, &mut question);
+            let forgery = liar.lock().intercept(program, rpc, &mut question);
             if let Some(forgery) = forgery {
                 sleep(FORGERY_LATENCY).await;
                 return Ok(response_of(forgery));
@@ -120,7 +124,7 @@ impl Connection {
         if response.headers().contains_key(STATUS_HEADER) {
             liar.lock().record_refusal(response.headers());
         }
-        Ok(response.map(|body| map_messages(body, move |answer| liar.lock().pass(rpc, &question, answer))))
+        Ok(response.map(|body| map_messages(body, move |answer| liar.lock().pass(program, rpc, &question, answer))))
     }
 }
 

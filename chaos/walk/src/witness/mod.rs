@@ -5,6 +5,7 @@
 
 mod secrets;
 mod signatures;
+mod times;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -85,6 +86,8 @@ struct Room {
     /// An admin has certified this room's creation.
     is_certified: bool,
     policy: RoomPolicy,
+    /// The time that its creator has signed.
+    created_ms: u64,
     /// The number of rooms that were created before it.
     order: usize,
     /// The creator has asked for the root as a second admin.
@@ -154,6 +157,9 @@ pub struct Witness {
     pins: BTreeMap<u64, Pins>,
     repeats: BTreeMap<(u64, &'static str, u64), u32>,
     counted_since: Duration,
+    step_began: Duration,
+    /// The time of the request that is being judged, in milliseconds since the Unix epoch.
+    wall_ms: u64,
 }
 
 impl Witness {
@@ -213,12 +219,14 @@ impl Witness {
     /// Ends the wishes of a step, and returns the first broken rule.
     pub fn end_step(&mut self) -> Checked {
         self.wishes.clear();
+        self.step_began = now();
         self.earlier_messages = self.addressed.len() as Number;
         self.broken.clone().map_or(Ok(()), Err)
     }
 
-    /// Judges a request, and keeps the first broken rule.
-    pub fn hear(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes) {
+    /// Judges a request that is sent at `wall_ms` by its sender's clock, and keeps the first broken rule.
+    pub fn hear(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes, wall_ms: u64) {
+        self.wall_ms = wall_ms;
         if self.broken.is_none()
             && let Err(Broken { rule, what }) = self.judge(sender, rpc, request)
         {

@@ -55,6 +55,9 @@ impl Witness {
         });
         let wished = wished.last();
         ensure!(Asked, wished.is_some(), "has written {} for {:?}", request.name, self.wishes);
+        if terms.timetable.is_some() && !content.signature.is_empty() {
+            self.judge_time("a schedule", terms.signed_ms)?;
+        }
         self.check_readers(sender, &terms.keyring_id)?;
         let subject = self.subject_in(&terms.headers).or(wished.flatten());
         self.judge_content(sender, subject, &request.room_id, !terms.keyring_id.is_empty())

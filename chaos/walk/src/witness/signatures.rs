@@ -58,6 +58,7 @@ impl Witness {
 
     fn judge_event(&mut self, sender: Sender, id: Hash, event: &RosterEvent) -> Checked {
         let before = self.rosters.get(&event.previous_hash).filter(|it| it.room == event.room_id).cloned();
+        self.judge_event_time(event)?;
         match event.op() {
             RosterOp::Create => self.judge_creation(sender, event)?,
             _ => self.judge_change(sender, before.as_ref(), event)?,
@@ -100,6 +101,7 @@ impl Witness {
             creator: event.subject_user.clone(),
             policy: event.policy.unwrap_or_default(),
             is_certified: false,
+            created_ms: event.created_ms,
             order: self.rooms.len(),
             has_spare_admin: self.has_spare_admin && sender.has_root && is_shared,
             invitations: BTreeSet::new(),
@@ -198,6 +200,7 @@ impl Witness {
         let has_true_root = invitation.root.is_empty() || invitation.root == self.newest_key(RECOVERY);
         let has_root = !invitation.root.is_empty();
         ensure!(Asked, is_asked && has_true_root && has_root == sender.has_root, "has signed {invitation:?}");
+        self.judge_expiry(invitation.expires_ms)?;
         self.judge_document(sender, &invitation.rooms[0])
     }
 
@@ -208,6 +211,7 @@ impl Witness {
             self.wishes_of(sender).any(names_it) && invitation.is_pinned == (room.policy.encrypt || room.policy.sign)
         });
         ensure!(Asked, is_asked && invitation.role() == RoomRole::Member, "has signed {invitation:?}");
+        self.judge_expiry(invitation.expires_ms)?;
         if let Some(room) = self.rooms.get_mut(&invitation.room_id) {
             room.invitations.insert(self.invitation.clone());
         }
