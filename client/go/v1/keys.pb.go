@@ -27,7 +27,7 @@ type WithheldReason int32
 const (
 	// A reason of a later version.
 	WithheldReason_WITHHELD_REASON_UNSPECIFIED WithheldReason = 0
-	// The device's user was not a member when the messages were sealed.
+	// The device's user was not a member when the messages were sealed, or the device was sent the key before.
 	WithheldReason_WITHHELD_REASON_NOT_SHARED WithheldReason = 1
 	// The sender has lost the key as well.
 	WithheldReason_WITHHELD_REASON_LOST WithheldReason = 2
@@ -1663,7 +1663,7 @@ type DeviceLetter_SessionKey struct {
 }
 
 type DeviceLetter_KeyRequest struct {
-	// A request for a key that did not arrive, or was lost.
+	// A request for a key that did not arrive.
 	KeyRequest *KeyRequest `protobuf:"bytes,11,opt,name=key_request,json=keyRequest,proto3,oneof"`
 }
 
@@ -1690,9 +1690,9 @@ type SessionKey struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Signed of type "session-cert", by the device that seals with the session.
 	Cert *Signed `protobuf:"bytes,1,opt,name=cert,proto3" json:"cert,omitempty"`
-	// Megolm's session key, which the session itself has signed; empty if `exported` has it.
+	// Megolm's session key, which the session itself has signed. It may be empty if `exported` is set.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The same in Megolm's export format, when it is sent again; accepted only from the session's own device.
+	// The key in Megolm's export format, when it is sent late; accepted only from the session's own device.
 	Exported      []byte `protobuf:"bytes,3,opt,name=exported,proto3" json:"exported,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -8418,7 +8418,7 @@ pub mod device_letter {
         /// The key of a room's session.
         #[prost(message, tag = "10")]
         SessionKey(super::SessionKey),
-        /// A request for a key that did not arrive, or was lost.
+        /// A request for a key that did not arrive.
         #[prost(message, tag = "11")]
         KeyRequest(super::KeyRequest),
         /// The answer that a key is not given.
@@ -8435,10 +8435,10 @@ pub struct SessionKey {
     /// Signed of type "session-cert", by the device that seals with the session.
     #[prost(message, optional, tag = "1")]
     pub cert: ::core::option::Option<Signed>,
-    /// Megolm's session key, which the session itself has signed; empty if `exported` has it.
+    /// Megolm's session key, which the session itself has signed. It may be empty if `exported` is set.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// The same in Megolm's export format, when it is sent again; accepted only from the session's own device.
+    /// The key in Megolm's export format, when it is sent late; accepted only from the session's own device.
     #[prost(bytes = "bytes", tag = "3")]
     pub exported: ::prost::bytes::Bytes,
 }
@@ -8498,7 +8498,7 @@ pub struct KeyWithheld {
 pub enum WithheldReason {
     /// A reason of a later version.
     Unspecified = 0,
-    /// The device's user was not a member when the messages were sealed.
+    /// The device's user was not a member when the messages were sealed, or the device was sent the key before.
     NotShared = 1,
     /// The sender has lost the key as well.
     Lost = 2,
