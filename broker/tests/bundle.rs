@@ -150,7 +150,8 @@ fn a_bundle_holds_the_secrets_of_its_nodes_and_no_others() {
     assert_eq!(site.read("again.bundle"), site.read("nodes.bundle"));
 
     site.ok("plan --bundle n2.bundle --only n2");
-    assert!(site.unpack("n2.bundle").keys().all(|path| path.starts_with("n2/") || path == "ca/nodes.toml"));
+    let shared: Vec<_> = site.unpack("n2.bundle").into_keys().filter(|path| !path.starts_with("n2/")).collect();
+    assert_eq!(shared, ["ca/edition", "ca/nodes.toml"]);
     assert!(site.ok("check-config --bundle n2.bundle").contains("node 2 (n2) would start"));
 }
 
@@ -180,6 +181,8 @@ fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
         (&["--add n4 --host 127.0.0.4"][..], "node 13 (n4)"),
         (&["--spares 4"], "node 13 (n1)"),
         (&["--renew authorities", "--renew certificates"], "newer certificate authorities"),
+        (&["--renew authorities"], "later changes"),
+        (&["--renew certificates"], "later changes"),
     ] {
         let site = Site::plan();
         site.copy("plan", "old");
@@ -195,6 +198,25 @@ fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
         }
         assert!(secrets() == before);
     }
+}
+
+#[test]
+fn an_outdated_copy_of_the_plan_does_not_bring_back_a_retired_authority() {
+    let site = Site::plan();
+    site.ok("plan --bundle n2.bundle --only n2");
+    site.ok("plan --renew authorities --bundle nodes.bundle");
+    site.ok("plan --renew certificates --bundle nodes.bundle");
+    site.copy("plan", "old");
+    site.ok("plan --renew retire --bundle nodes.bundle");
+    let retired = site.read("nodes.bundle");
+
+    let why = failure(&site.run("plan --out old --bundle nodes.bundle"));
+
+    assert!(why.contains("it has later changes, which the plan in old lacks"), "{why}");
+    assert!(site.read("nodes.bundle") == retired);
+    // The newest plan replaces any of its earlier bundles, and a copy of it serves as well.
+    site.copy("plan", "current");
+    site.ok("plan --out current --bundle n2.bundle --only n2");
 }
 
 #[test]

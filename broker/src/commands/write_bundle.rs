@@ -30,13 +30,19 @@ pub(super) fn check(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Resu
 }
 
 /// Checks that the plan in `out`, whose ledger is `plan`, is not older than a bundle at `path`. Nodes would not start
-/// from a bundle that lacks their identities.
+/// from a bundle that lacks their identities, and an older one brings back retired keys and authorities.
 pub(super) fn check_current(path: &Path, out: &Path, plan: &Ledger) -> Result<(), String> {
-    let Some(missing) = Ledger::load(path).ok().and_then(|bundled| plan.lacks(&bundled)) else { return Ok(()) };
+    let Some(bundled) = Ledger::load(path).ok().filter(|bundled| !plan.is_restored_from(bundled)) else {
+        return Ok(());
+    };
+    let is_unknown = plan::has_unknown_edition(path, out).map_err(|error| error.to_string())?;
+    let Some(missing) = plan.lacks(&bundled).or_else(|| is_unknown.then(|| "later changes".into())) else {
+        return Ok(());
+    };
     Err(format!(
         "--bundle {}: it has {missing}, which the plan in {} lacks; expected the plan that wrote this bundle, or a \
          later one. Nothing was changed. Pass the newest plan with --out: after a restore, that is the folder that \
-         `restore` wrote. If no node runs from this bundle any more, remove the file",
+         `restore` wrote. If that plan is lost, or no node runs from this bundle, remove the file",
         path.display(),
         out.display()
     ))

@@ -288,12 +288,15 @@ impl Ledger {
         self.identities().all(|(known, ..)| id.0 < known)
     }
 
+    /// Returns true if this plan was made by a restore of the cluster that `other` describes.
+    pub fn is_restored_from(&self, other: &Self) -> bool {
+        other.identities().all(|(id, ..)| self.is_before_restore(NodeId(id)))
+    }
+
     /// Describes something that `other`, a ledger of the same cluster, has and this one lacks. A ledger only grows, so
     /// this one is outdated then.
     pub fn lacks(&self, other: &Self) -> Option<String> {
-        let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id))).peekable();
-        // An `other` without current ids is from before a restore, which may have made new authorities.
-        current.peek()?;
+        let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id)));
         if let Some((id, name, _)) = current.find(|identity| self.identities().all(|own| own != *identity)) {
             return Some(format!("node {id} ({name})"));
         }

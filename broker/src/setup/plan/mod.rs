@@ -21,6 +21,7 @@ use super::certs::CertError;
 use super::config;
 
 mod admit;
+mod editions;
 mod extend;
 mod folder;
 mod pack;
@@ -30,6 +31,7 @@ mod staging;
 
 pub(crate) use admit::admit_among;
 pub use admit::{admit, certify};
+pub(crate) use editions::has_unknown_edition;
 pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
 pub(crate) use extend::{Ledger, set_aliases};
 use folder::{NewNode, Start};

@@ -11,7 +11,7 @@ use super::extend::{FirstAdmin, Ledger, invalid};
 use super::folder::create_dir;
 use super::spares::Spare;
 use super::staging::Staging;
-use super::{Folder, PlanError, folders, renew};
+use super::{Folder, PlanError, editions, folders, renew};
 use crate::setup::bundle::{Bundle, LEDGER};
 use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
@@ -61,6 +61,7 @@ pub(crate) fn pack(out: &Path, packing: &Packing, rng: &impl Rng) -> Result<Bund
         let content = config::read_text(&out.join(&path)).map_err(unusable)?;
         bundle.insert(path, &content);
     }
+    editions::record(&mut bundle, out)?;
     Ok(bundle)
 }
 
